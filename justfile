@@ -124,7 +124,7 @@ doc:
 # Rewrite the generated parts of the documents and the code that they include
 docs $UPDATE_DOCUMENTS="1":
     cargo test -p multibeam --test all -- documents::parts documents::alerts
-    cargo test --profile sim -p multibeam-sim --test all excuses::
+    cargo test --profile sim -p multibeam-sim --test all anomalies::
 
 # Build the documents into a site with navigation and search, in target/site; needs mdbook, mdbook-mermaid and Node.js
 site:

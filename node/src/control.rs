@@ -36,9 +36,9 @@ mod queries;
 mod reload;
 mod report;
 mod requests;
+mod rollback_check;
 mod routes;
 pub mod runtime;
-mod standing;
 mod tick;
 mod tickets;
 
@@ -96,9 +96,9 @@ use proposals::Proposer;
 use queries::Queries;
 use reload::Reloader;
 use report::Reporter;
+use rollback_check::OwnRollbackCheck;
 use routes::RouteSender;
 use runtime::{Control, FromShards};
-use standing::OwnStanding;
 use std::cell::RefCell;
 use std::convert::Infallible;
 use std::io;
@@ -124,7 +124,7 @@ pub struct Cluster<P: Platform> {
     lease: Rc<Lease<P>>,
     drain: Rc<Drain<P>>,
     balancer: Rc<Balancer<P>>,
-    standing: Rc<OwnStanding<P>>,
+    rollback_check: Rc<OwnRollbackCheck<P>>,
     queries: Rc<Queries<P>>,
     backups: Rc<Backups<P>>,
     monitoring: Rc<Monitoring<P>>,
@@ -198,7 +198,7 @@ impl<P: Platform> Cluster<P> {
         })?;
         // This does not block. For a short time, the agent grants no lease until it has dialled all other
         // voters, because one of them may know that this node's disk was rolled back.
-        agent.await_witnesses(platform.now());
+        agent.await_write_counters(platform.now());
         let links = Links {
             platform: platform.clone(),
             node: hex(identity.node.0),
@@ -230,7 +230,7 @@ impl<P: Platform> Cluster<P> {
         let lease = Rc::new(Lease::new(&base, threads.lease));
         let drain = Rc::new(Drain::new(&base, &proposer));
         let balancer = Rc::new(Balancer::new(&base, &drain));
-        let standing = Rc::new(OwnStanding::load(&base, &lease)?);
+        let rollback_check = Rc::new(OwnRollbackCheck::load(&base, &lease)?);
         let fences = Rc::new(Fences::open(&base, fences)?);
         let queries = Rc::new(Queries::new(&base));
         let logs = Rc::new(StoredLogs::new(&queries, Weak::clone(&threads.store)));
@@ -246,7 +246,7 @@ impl<P: Platform> Cluster<P> {
             tickets: Rc::clone(&tickets),
             proposer: Rc::clone(&proposer),
             fences,
-            standing: Rc::clone(&standing),
+            rollback_check: Rc::clone(&rollback_check),
             balancer: Rc::clone(&balancer),
             queries: Rc::clone(&queries),
             backups: Rc::clone(&backups),
@@ -263,7 +263,7 @@ impl<P: Platform> Cluster<P> {
             routes: Rc::clone(&routes),
             lease: Rc::clone(&lease),
             drain: Rc::clone(&drain),
-            standing: Rc::clone(&standing),
+            rollback_check: Rc::clone(&rollback_check),
             membership: Rc::clone(&membership),
             class_states: Rc::clone(&class_states),
             storage: threads.storage,
@@ -275,7 +275,7 @@ impl<P: Platform> Cluster<P> {
             proposer: Rc::clone(&proposer),
             lease: Rc::clone(&lease),
             drain: Rc::clone(&drain),
-            standing: Rc::clone(&standing),
+            rollback_check: Rc::clone(&rollback_check),
             queries: Rc::clone(&queries),
             membership: Rc::clone(&membership),
             monitoring: Rc::clone(&monitoring),
@@ -293,7 +293,7 @@ impl<P: Platform> Cluster<P> {
             lease,
             drain,
             balancer,
-            standing,
+            rollback_check,
             queries,
             backups,
             monitoring,
@@ -335,7 +335,7 @@ impl<P: Platform> Cluster<P> {
             self.spawn_periodic(Rc::clone(&self.balancer).run());
             self.spawn_periodic(Rc::clone(&self.reporter).log_risks());
             platform.spawn(Rc::clone(&self.membership).probe_disk());
-            platform.spawn(Rc::clone(&self.standing).store_witness());
+            platform.spawn(Rc::clone(&self.rollback_check).store_write_counters());
         }
         self.membership.connect_consensus(rpcs_receiver);
         platform.spawn(Rc::clone(&self.reloader).watch_files());
@@ -449,7 +449,7 @@ impl<P: Platform> Cluster<P> {
     /// Why the node waits for an operator, if its cluster was recovered without it.
     #[must_use]
     pub fn superseded(&self) -> Option<String> {
-        self.standing.superseded()
+        self.rollback_check.superseded()
     }
 
     /// Returns, with the reason, once the node can't continue.
@@ -460,7 +460,7 @@ impl<P: Platform> Cluster<P> {
     /// Whether the node has to start again once [`Cluster::failure`] has returned.
     #[must_use]
     pub fn wants_restart(&self) -> bool {
-        self.standing.wants_restart()
+        self.rollback_check.wants_restart()
     }
 
     /// Returns once an operator wants this node to drain and stop.

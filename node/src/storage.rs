@@ -2,7 +2,8 @@
 //!
 //! ```text
 //!  home shards ◄── mailbox ──► StoreTask ──► writer of the journal     all waiting writes as one batch
-//!                                        ──► writer of the messages    flushes, sweeps, checkpoints, repairs
+//!                                        ──► writer of the messages    flushes, compactions, checkpoints,
+//!   repairs
 //!                                        ──► readers
 //! ```
 //!

@@ -91,7 +91,7 @@ impl Node {
         timeout(Duration::from_secs(10), command).await.expect("no command for the shard")
     }
 
-    async fn has_news(&mut self) -> bool {
+    async fn has_event(&mut self) -> bool {
         sleep(HEARTBEAT).await;
         !self.shard.is_empty()
     }
@@ -178,7 +178,7 @@ fn slow_shard_holds_back_its_peer_and_no_other() {
             a.sent().await;
         }
         let waiting = [b.received().await, b.received().await];
-        assert!(!b.has_news().await, "the shard has answered none of two");
+        assert!(!b.has_event().await, "the shard has answered none of two");
         let mut c = Node::start(3);
         let _ = connect(&c, &b);
         let link = c.next_link().await.unwrap();
@@ -251,8 +251,8 @@ fn silent_peer_is_disconnected_and_idle_one_is_not() {
         other_end.read_to_end(&mut received).await.unwrap();
         assert!(received.len() >= 16, "{received:?}");
         assert!(received.len().is_multiple_of(8), "{received:?}");
-        assert!(!a.has_news().await, "the idle connection has ended");
-        assert!(!b.has_news().await, "the idle connection has ended");
+        assert!(!a.has_event().await, "the idle connection has ended");
+        assert!(!b.has_event().await, "the idle connection has ended");
     });
 }
 

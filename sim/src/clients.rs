@@ -1,4 +1,4 @@
-//! The clients of a run: the [`workload`], [`hostile`] clients, the stories of the `scenarios`, and the
+//! The clients of a run: the [`workload`], [`hostile`] clients, the scenarios of the `scenarios`, and the
 //! `operator`.
 //!
 //! Clients record what they see in the history, and the oracles judge it. A client fails a run itself only
@@ -44,7 +44,7 @@ pub struct Shared {
     pub(crate) controls: Controls,
     pub(crate) processes: Processes,
     saved: Saved,
-    /// What the stories and the operator still wait for, by their names. The recovery of a run is not
+    /// What the scenarios and the operator still wait for, by their names. The recovery of a run is not
     /// complete until this is empty.
     pub(crate) awaited: RefCell<BTreeMap<String, Awaited>>,
     pub(crate) service_check: ServiceCheck,
@@ -95,7 +95,7 @@ pub(crate) struct Awaited {
 }
 
 impl Awaited {
-    /// A story that has not reached the part that it can count yet.
+    /// A scenario that has not reached the part that it can count yet.
     fn unfinished() -> Self {
         Self { count: u64::MAX, example: "it has not finished".to_owned() }
     }
@@ -184,7 +184,7 @@ impl Shared {
         self.world.history.record(what);
     }
 
-    /// Says what a story or a duty still waits for, or with `None` that it is complete.
+    /// Says what a scenario or an operator task still waits for, or with `None` that it is complete.
     fn set_awaited(&self, name: &str, awaited: Option<impl Into<Awaited>>) {
         let mut all = self.awaited.borrow_mut();
         match awaited {

@@ -226,7 +226,7 @@ fn find_mistake(plan: &Plan) -> Option<String> {
     if plan.network.latency_ms_min > plan.network.latency_ms_max {
         return Some("network.latency_ms_min must not exceed network.latency_ms_max".to_owned());
     }
-    let nodes = plan.cluster.nodes + usize::from(plan.cluster.stranger);
+    let nodes = plan.cluster.nodes + usize::from(plan.cluster.foreign_node);
     plan.faults.iter().find_map(|(at_ms, event)| {
         let FaultEvent::Node(fault) = event else { return None };
         let node = fault.affected(nodes).0.into_iter().find(|node| *node >= nodes)?;
@@ -266,16 +266,17 @@ fn run(plan: &Plan, options: Options, json: bool, svg: Option<&Path>) -> Result<
     Ok(outcome.failures.is_empty())
 }
 
-/// Says how a run was judged: the kind of its plan, and the excuses that it has used.
+/// Says how a run was judged: the kind of its plan, and the allowed anomalies that it has used.
 fn describe(plan: &Plan, outcome: &Outcome) -> String {
     let kind = match plan.kind() {
         PlanKind::Production => "production plan",
         PlanKind::Stress => "stress plan",
         PlanKind::Rehearsal => "rehearsal",
     };
-    let excuses: Vec<String> = outcome.excuses.iter().map(|(name, uses)| format!("{name} {uses}")).collect();
-    let excuses = if excuses.is_empty() { "none".to_owned() } else { excuses.join(", ") };
-    format!("{kind}; excuses used: {excuses}")
+    let anomalies: Vec<String> =
+        outcome.anomalies.iter().map(|(name, uses)| format!("{name} {uses}")).collect();
+    let anomalies = if anomalies.is_empty() { "none".to_owned() } else { anomalies.join(", ") };
+    format!("{kind}; anomalies allowed: {anomalies}")
 }
 
 #[cfg(test)]

@@ -276,7 +276,7 @@ pub struct HostileEnd {
     /// The node closed or reset the connection.
     pub closed: bool,
     /// The client closed first or did not read, so nothing is expected.
-    pub excused: bool,
+    pub allowed: bool,
     /// The node could send no frames, since the transport was not open or not valid.
     pub is_unframed: bool,
     /// A request got no answer.

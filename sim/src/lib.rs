@@ -14,7 +14,7 @@
 //! | [`oracles`] | the guarantees, as functions of a plan's settings and a history |
 //! | [`platform`] | the simulated machines on which nodes run |
 //! | [`monitors`] | checks that look into the running nodes |
-//! | [`clients`] | the workload, hostile clients, stories and the operator |
+//! | [`clients`] | the workload, hostile clients, scenarios and the operator |
 //! | [`run`] | starts the hosts, causes the faults and waits for the recovery |
 //! | [`draw`], [`rehearsal`] | make plans from a seed, or from the settings of an operator |
 //! | [`commands`] | the command line |

@@ -100,7 +100,7 @@ impl Monitors {
     pub fn leftovers(&self, world: &World) -> Vec<String> {
         let mut all = Vec::new();
         for (index, node) in world.nodes.iter().enumerate() {
-            let is_member = world.is_member(index) && !world.is_stranger(index);
+            let is_member = world.is_member(index) && !world.is_foreign_node(index);
             let Some(incarnation) = node.incarnation().filter(|_| is_member) else { continue };
             let process = self.process(world, &incarnation);
             if process.leftovers.len() < incarnation.stats.borrow().len() {
@@ -153,7 +153,7 @@ impl Observer for Monitors {
             world.history.note(Fact::SocketRefused { node: incarnation.node });
         }
         // The other cluster may have the same generations.
-        if world.is_stranger(incarnation.node) || world.has_failed() {
+        if world.is_foreign_node(incarnation.node) || world.has_failed() {
             return;
         }
         if let Err(detail) = self.replicas.borrow_mut().observe(shard, world.plan.cluster.nodes == 1) {

@@ -1,5 +1,5 @@
 //! Oracles: one file per guarantee. They are functions of the settings in a plan and of the history, and
-//! share no code with the node. They accept an anomaly only through an [`Excuse`].
+//! share no code with the node. They accept an anomaly only through an [`Anomaly`].
 //!
 //! Some tolerances apply to every run. In a cluster, a resumed MQTT session may get an expired or displaced
 //! message among its repeats, which another node had skipped. In a page of history, an expired message may be
@@ -8,9 +8,9 @@
 //! hostile connection may end without a close code after a broken handshake, and if the node has few
 //! descriptors or connections.
 
+pub mod anomalies;
 mod centrifuge;
 pub mod devices;
-pub mod excuses;
 pub mod mqtt;
 pub mod p10_recovery;
 pub mod p13_access;
@@ -26,7 +26,7 @@ pub mod p8_dead_peers;
 pub mod p9_hostile_input;
 pub mod r13_generations;
 
-pub use excuses::Excuse;
+pub use anomalies::Anomaly;
 
 use crate::history::{Entry, Facts, Failure};
 use crate::plan::Plan;
@@ -46,7 +46,7 @@ pub fn check(plan: &Plan, history: &[Entry], facts: &Facts) -> Vec<Failure> {
     failures.extend(p13_access::check(history));
     failures.extend(p16_growth::check(plan, history, facts));
     failures.extend(p18_false_gaps::check(plan, history, facts));
-    // It looks at the excuses that the others have used.
+    // It looks at the allowed anomalies that the others have used.
     failures.extend(p14_production::check(plan, history, facts));
     failures
 }

@@ -39,10 +39,10 @@ pub use lasting::{LastingFault, LastingKind};
 pub(crate) use lasting::{PROBE_PARTITIONS, PROBE_PATTERN};
 pub use mqtt::MqttKnobs;
 pub use node::NodeKnobs;
-pub use operator::Duty;
+pub use operator::OperatorTask;
 pub use rehearsal::{Event, REBOOT_MS, RehearsalPlan, Setup};
 pub use routine::Procedure;
-pub use scenario::{Scenario, Story};
+pub use scenario::{Scenario, ScenarioKind};
 pub use settings::Settings;
 pub use store::StoreKnobs;
 pub use tokens::TokenKnobs;
@@ -101,7 +101,7 @@ pub struct Plan {
     pub is_aged: bool,
     /// What an operator does at the admin servers meanwhile.
     #[serde(default)]
-    pub operator: Vec<Duty>,
+    pub operator: Vec<OperatorTask>,
     /// What an operator does with the nodes after the other faults. A plan has either these or lasting
     /// faults.
     #[serde(default)]
@@ -118,8 +118,8 @@ pub enum PlanKind {
     /// The settings that users run, under faults that the guarantees promise to survive. Nothing may be lost,
     /// and the published times apply.
     Production,
-    /// Tiny limits and all faults. A loss needs an excuse, and after the faults each backlog has to keep
-    /// shrinking.
+    /// Tiny limits and all faults. A loss needs an allowed anomaly, and after the faults each backlog has to
+    /// keep shrinking.
     Stress,
     /// One event with the settings of an operator. A loss or a pause is a result, and not a failure.
     Rehearsal,

@@ -3,9 +3,9 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails by a panic")]
 
+mod anomalies;
 mod back_pressure;
 mod conformance;
-mod excuses;
 mod full_ring;
 mod log;
 mod meta;

@@ -186,7 +186,7 @@ fn counted_turn(node: &mut Node, clients: &mut [Client]) {
 fn turn(node: &mut Node, clients: &mut [Client]) {
     let now = node.now;
     node.shard.turn_started(now);
-    node.shard.advance_sweeps(ROUND_MESSAGES);
+    node.shard.advance_client_scans(ROUND_MESSAGES);
     node.readable.retain(|index| {
         let (id, input) = (connection(*index), &mut clients[*index].unsent);
         if !node.shard.is_turn_full() && node.shard.stalled(id).is_none() {

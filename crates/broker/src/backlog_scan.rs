@@ -1,14 +1,14 @@
-//! [`Census`]: finds the messages in memory that stored sessions and groups have not acknowledged, so that
-//! they are evicted last (K2).
+//! [`BacklogScan`]: finds the messages in memory that stored sessions and groups have not acknowledged, so
+//! that they are evicted last (K2).
 //!
 //! ```text
 //!  read all records ─► measure each backlog ─► rank ─► admit those that fit ─► release the others ─► mark
 //!       `scan`                              `backlogs`
 //! ```
 //!
-//! Each home shard takes its own census, whether it leads its partitions or follows, so a failover changes
-//! nothing. The records of connected sessions count too. Their cursors may be a few seconds old, which only
-//! protects more.
+//! Each home shard takes its own backlog scan, whether it leads its partitions or follows, so a failover
+//! changes nothing. The records of connected sessions count too. Their cursors may be a few seconds old,
+//! which only protects more.
 //!
 //! A *mark* in a topic log protects its messages after a position. A *backlog* is what the topics of one
 //! stored cursor hold after it.
@@ -42,26 +42,26 @@ use scan::{Scan, Scanned};
 use std::time::Duration;
 use tracing::debug;
 
-/// A shard takes censuses while it uses more than one part in this many of its equal part of a budget.
+/// A shard takes backlog scans while it uses more than one part in this many of its equal part of a budget.
 const USED_PART: usize = 4;
 
-/// The next census is due when the shard has stored one part in this many of its limit.
+/// The next backlog scan is due when the shard has stored one part in this many of its limit.
 const STORED_PART: usize = 16;
 
-/// The pause for each unit of work, which takes about 20 ns. So a census takes about a twentieth of the time
-/// of its shard.
+/// The pause for each unit of work, which takes about 20 ns. So a backlog scan takes about a twentieth of the
+/// time of its shard.
 const PAUSE_PER_WORK: Duration = Duration::from_nanos(380);
 
-/// A census may be this far ahead of that pace, so that a small one never waits for a timer.
+/// A backlog scan may be this far ahead of that pace, so that a small one never waits for a timer.
 const LEAD_MAX: Duration = Duration::from_millis(20);
 
-/// The least time from the beginning of one census to that of the next.
+/// The least time from the beginning of one backlog scan to that of the next.
 const INTERVAL_MIN: Duration = Duration::from_millis(100);
 
 /// The pause before a page that was not available is requested again.
 const RETRY: Duration = Duration::from_millis(100);
 
-/// Each census refuses the backlog of an abandoned session again, so that is reported only this often.
+/// Each backlog scan refuses the backlog of an abandoned session again, so that is reported only this often.
 const REPORT_INTERVAL: Duration = Duration::from_mins(5);
 
 /// The position up to which a stored subscription or a lane of a group has acknowledged the messages of one
@@ -77,22 +77,22 @@ pub struct StoredPosition {
 pub(crate) type SessionCursors = fn(&Entry, &ClassSet) -> Vec<StoredPosition>;
 
 #[derive(Debug)]
-pub(crate) struct Census {
+pub(crate) struct BacklogScan {
     session_cursors: SessionCursors,
     phase: Phase,
-    /// When the present or the last census began, and [`Logs::added`] at that time.
+    /// When the present or the last backlog scan began, and [`Logs::added`] at that time.
     began_at: Time,
     added_before: StoredBytes,
     /// The version of the classes at that time.
     version: u32,
     /// The last scan has read all partitions of records.
     is_complete: bool,
-    /// The last census has left admitted messages unmarked, because their partition was being copied.
+    /// The last backlog scan has left admitted messages unmarked, because their partition was being copied.
     awaits_copy: bool,
     paused_until: Time,
     /// The backlogs that were not marked, since the start.
     refused: u64,
-    /// Those of the last census, until they are polled.
+    /// Those of the last backlog scan, until they are polled.
     report: Option<UnprotectedBacklogs>,
     next_report_at: Time,
 }
@@ -104,14 +104,14 @@ enum Phase {
     Reading(Scan, Backlogs),
     /// It decides which backlogs fit.
     Admitting(Backlogs),
-    /// The logs from this slot on may still have marks that the census has not confirmed.
+    /// The logs from this slot on may still have marks that the backlog scan has not confirmed.
     Releasing(LogSlot),
     /// The logs from this slot on may still lack their new marks. Those are set last, because together with
     /// all former ones they could take the whole budget, and the wrong ones would then be revoked.
     Settling(LogSlot),
 }
 
-impl Census {
+impl BacklogScan {
     pub(crate) fn new(session_cursors: SessionCursors) -> Self {
         Self {
             session_cursors,
@@ -136,7 +136,7 @@ impl Census {
         self.report.take()
     }
 
-    /// The memory of the running census.
+    /// The memory of the running backlog scan.
     pub(crate) const fn bytes(&self) -> usize {
         match &self.phase {
             Phase::Reading(_, backlogs) | Phase::Admitting(backlogs) => backlogs.bytes(),
@@ -144,8 +144,8 @@ impl Census {
         }
     }
 
-    /// When the census can take its next step. `has_page` says whether the page of records that it has asked
-    /// for has arrived.
+    /// When the backlog scan can take its next step. `has_page` says whether the page of records that it has
+    /// asked for has arrived.
     pub(crate) fn wake(&self, logs: &Logs, has_page: bool, turn: &Turn) -> Wake {
         let has_work = match &self.phase {
             Phase::Idle => self.is_due(logs, turn),
@@ -159,9 +159,9 @@ impl Census {
         }
     }
 
-    /// A census is due when enough was stored since the last one, and the shard is full enough for evictions
-    /// to be near. A switch counts as enough, because a child has only the marks that its parent had during
-    /// the copy. It is also due after a copy that has kept the last one from marking.
+    /// A backlog scan is due when enough was stored since the last one, and the shard is full enough for
+    /// evictions to be near. A switch counts as enough, because a child has only the marks that its parent
+    /// had during the copy. It is also due after a copy that has kept the last one from marking.
     fn is_due(&self, logs: &Logs, turn: &Turn) -> bool {
         let has_switched = self.version != turn.config.classes.version();
         let is_due = |bytes: fn(StoredBytes) -> usize| {
@@ -174,13 +174,13 @@ impl Census {
             || (self.awaits_copy && logs.last_copy_finished_at() >= self.began_at)
     }
 
-    /// Counts the backlogs that a census has not protected, and reports them at most once per
+    /// Counts the backlogs that a backlog scan has not protected, and reports them at most once per
     /// [`REPORT_INTERVAL`].
     fn handle_refused(&mut self, refused: UnprotectedBacklogs, now: Time) {
         debug!(
             count = refused.count,
             topic = topic_for_log(&refused.topic),
-            "census leaves backlogs unprotected"
+            "backlog scan leaves backlogs unprotected"
         );
         self.refused += refused.count;
         if now >= self.next_report_at {
@@ -189,7 +189,7 @@ impl Census {
         }
     }
 
-    /// Makes the census pay for its work with a pause, see [`PAUSE_PER_WORK`].
+    /// Makes the backlog scan pay for its work with a pause, see [`PAUSE_PER_WORK`].
     fn pause_after(&mut self, work: u64, now: Time) {
         let earliest = Time(now.0.saturating_sub(LEAD_MAX.as_micros() as u64));
         self.paused_until = self.paused_until.max(earliest) + PAUSE_PER_WORK * work as u32;
@@ -197,36 +197,36 @@ impl Census {
 }
 
 impl Services<'_> {
-    /// Continues the census, or begins one that is due, within one share of the turn.
-    pub(crate) fn advance_census(&mut self) {
+    /// Continues the backlog scan, or begins one that is due, within one share of the turn.
+    pub(crate) fn advance_backlog_scan(&mut self) {
         let work_before = self.turn.work;
         let work_max = self.turn.end_of_share();
         while self.turn.work < work_max
-            && self.state.wake_for_census(self.logs, self.subscriptions, self.turn) == Wake::Now
+            && self.state.wake_for_backlog_scan(self.logs, self.subscriptions, self.turn) == Wake::Now
         {
             self.turn.work += 1;
-            let phase = std::mem::replace(&mut self.state.census.phase, Phase::Idle);
-            self.state.census.phase = self.step_census(phase);
+            let phase = std::mem::replace(&mut self.state.backlog_scan.phase, Phase::Idle);
+            self.state.backlog_scan.phase = self.step_backlog_scan(phase);
         }
         if self.turn.work > work_before {
-            self.state.census.pause_after(self.turn.work - work_before, self.turn.now);
+            self.state.backlog_scan.pause_after(self.turn.work - work_before, self.turn.now);
         }
     }
 
     /// Takes one short step, and returns the phase after it.
-    fn step_census(&mut self, phase: Phase) -> Phase {
-        let census = &mut self.state.census;
+    fn step_backlog_scan(&mut self, phase: Phase) -> Phase {
+        let backlog_scan = &mut self.state.backlog_scan;
         let classes = &self.turn.config.classes;
         // The backlogs that it has found before a switch are in the parents, so it would release the marks of
         // their children.
-        census.is_complete &= census.version == classes.version();
+        backlog_scan.is_complete &= backlog_scan.version == classes.version();
         match phase {
             Phase::Idle => {
-                census.began_at = self.turn.now;
-                census.added_before = self.logs.added();
-                census.version = classes.version();
-                census.awaits_copy = false;
-                Phase::Reading(Scan::new(self.turn), Backlogs::new(self.logs, census.began_at))
+                backlog_scan.began_at = self.turn.now;
+                backlog_scan.added_before = self.logs.added();
+                backlog_scan.version = classes.version();
+                backlog_scan.awaits_copy = false;
+                Phase::Reading(Scan::new(self.turn), Backlogs::new(self.logs, backlog_scan.began_at))
             }
             Phase::Reading(scan, backlogs) => self.read_records(scan, backlogs),
             Phase::Admitting(mut backlogs) => {
@@ -234,16 +234,16 @@ impl Services<'_> {
                     return Phase::Admitting(backlogs);
                 }
                 if let Some(refused) = backlogs.into_refused() {
-                    census.handle_refused(refused, self.turn.now);
+                    backlog_scan.handle_refused(refused, self.turn.now);
                 }
                 Phase::Releasing(0)
             }
-            // An incomplete census may have missed the cursor that a mark is for, so it releases none.
-            Phase::Releasing(slot) if census.is_complete && slot < self.logs.end() => {
+            // An incomplete backlog scan may have missed the cursor that a mark is for, so it releases none.
+            Phase::Releasing(slot) if backlog_scan.is_complete && slot < self.logs.end() => {
                 // No cursor is in a pending child yet, so that keeps the marks of its parent.
                 if self.logs.at(slot).is_some_and(|log| !classes.is_pending(log.partition)) {
-                    // This takes the mark off the messages that this census has not admitted.
-                    self.logs.release_mark(slot, census.began_at);
+                    // This takes the mark off the messages that this backlog scan has not admitted.
+                    self.logs.release_mark(slot, backlog_scan.began_at);
                 }
                 Phase::Releasing(slot + 1)
             }
@@ -252,21 +252,22 @@ impl Services<'_> {
                 self.turn.work += work::MATCH;
                 // This marks the admitted messages. It returns false if it cannot, because their partition is
                 // still being copied to this node.
-                census.awaits_copy |= !self.logs.settle_mark(slot, census.began_at);
+                backlog_scan.awaits_copy |= !self.logs.settle_mark(slot, backlog_scan.began_at);
                 Phase::Settling(slot + 1)
             }
             Phase::Settling(_) => {
                 debug!(
-                    is_complete = census.is_complete,
-                    awaits_copy = census.awaits_copy,
-                    "census has ended"
+                    is_complete = backlog_scan.is_complete,
+                    awaits_copy = backlog_scan.awaits_copy,
+                    "backlog scan has ended"
                 );
                 // Messages become old only if those that are owed have their marks.
-                if census.is_complete && !census.awaits_copy {
-                    self.logs.handle_census(census.began_at);
-                    self.turn.stats.add(Stat::Censuses, 1);
+                if backlog_scan.is_complete && !backlog_scan.awaits_copy {
+                    self.logs.handle_backlog_scan(backlog_scan.began_at);
+                    self.turn.stats.add(Stat::BacklogScans, 1);
                 }
-                census.paused_until = census.paused_until.max(census.began_at + INTERVAL_MIN);
+                backlog_scan.paused_until =
+                    backlog_scan.paused_until.max(backlog_scan.began_at + INTERVAL_MIN);
                 Phase::Idle
             }
         }
@@ -277,12 +278,15 @@ impl Services<'_> {
         if backlogs.add_next(self.logs, self.turn) {
             return Phase::Reading(scan, backlogs);
         }
-        match scan.step(self.subscriptions.take_own_page(OwnReader::Census), self.turn) {
-            Scanned::Request(request) => self.subscriptions().request_own_page(OwnReader::Census, request),
-            Scanned::Unavailable => self.state.census.paused_until = self.turn.now + RETRY,
+        match scan.step(self.subscriptions.take_own_page(OwnReader::BacklogScan), self.turn) {
+            Scanned::Request(request) => {
+                self.subscriptions().request_own_page(OwnReader::BacklogScan, request)
+            }
+            Scanned::Unavailable => self.state.backlog_scan.paused_until = self.turn.now + RETRY,
             Scanned::Record(record) => {
                 self.turn.work += work::FRAME + work::of_parsed(record.body.len());
-                let mut cursors = (self.state.census.session_cursors)(&record, &self.turn.config.classes);
+                let mut cursors =
+                    (self.state.backlog_scan.session_cursors)(&record, &self.turn.config.classes);
                 cursors.extend(group_cursors(&record, &self.turn.config.classes));
                 self.turn.work += work::of_subscribers(cursors.len());
                 for mut cursor in cursors {
@@ -300,7 +304,7 @@ impl Services<'_> {
                 }
             }
             Scanned::End { is_complete } => {
-                self.state.census.is_complete = is_complete;
+                self.state.backlog_scan.is_complete = is_complete;
                 return Phase::Admitting(backlogs);
             }
         }

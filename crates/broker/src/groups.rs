@@ -402,13 +402,13 @@ impl Groups {
             }
         }
         self.records.receive(topics, turn);
-        while let Some((id, news)) = self.records.poll_news() {
+        while let Some((id, claim_event)) = self.records.poll_event() {
             let held = self.records.holder(id).expect("a claim with news exists");
             let key = held.group.clone();
             let group = self.all.get_mut(&key).expect("a group outlives its claims");
             let claim = group.claims.get_mut(&held.progress.lane).expect("a lane outlives its claim");
             let had_progress = claim.has_progress();
-            let needs_check = claim.handle_news(id, news, &mut self.records, turn);
+            let needs_check = claim.handle_event(id, claim_event, &mut self.records, turn);
             group.has_found_progress |= !had_progress && claim.has_progress();
             if needs_check {
                 self.schedule(&key, turn.now);

@@ -25,12 +25,12 @@
 //! if the client is gone.
 
 mod class_change;
+mod client_scans;
 mod large_messages;
 mod publish;
 mod publish_order;
 mod rights;
 mod services;
-mod sweeps;
 
 pub use class_change::ClassChange;
 pub use publish::Author;

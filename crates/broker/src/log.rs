@@ -34,7 +34,6 @@ pub mod loan;
 pub(crate) mod marks;
 mod memory;
 mod outdated;
-mod overdraft;
 pub(crate) mod pages;
 pub mod patch;
 pub(crate) mod removals;
@@ -44,6 +43,7 @@ pub mod segment;
 mod split;
 #[cfg(test)]
 mod split_tests;
+mod temporary_limit;
 pub mod topic_log;
 pub mod values;
 pub mod version_mark;
@@ -70,7 +70,6 @@ use multibeam_model::{ShardId, Time, TopicLogId};
 use multibeam_random::mix;
 use multibeam_wire::{ChannelId, Generation, Offset, Position};
 use outdated::OutdatedLogs;
-use overdraft::Overdraft;
 use pages::TopicIndex;
 use removals::Removals;
 use smol_str::SmolStr;
@@ -79,6 +78,7 @@ use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Index, IndexMut};
 use std::sync::Arc;
+use temporary_limit::TemporaryLimit;
 use topic_log::{Source, TopicLog};
 use tracing::debug;
 use values::Values;
@@ -133,7 +133,7 @@ pub struct Logs {
     evictions: Evictions,
     split: Split,
     loan: Loan,
-    overdraft: Option<Overdraft>,
+    temporary_limit: Option<TemporaryLimit>,
     pub(crate) removals: Removals,
 }
 
@@ -217,7 +217,7 @@ impl Logs {
             evictions: Evictions::default(),
             split: Split::new(&config.classes),
             loan: Loan::new(config.users_bytes_max),
-            overdraft: None,
+            temporary_limit: None,
             removals: Removals::default(),
             classes: Arc::clone(&config.classes),
         }
@@ -511,7 +511,7 @@ impl Logs {
         )
         .min(Wake::at(self.next_expiry()))
         .min(self.loan.wake())
-        .min(self.overdraft_wake())
+        .min(self.temporary_limit_wake())
     }
 
     /// Begins a new generation of a topic log, without messages.

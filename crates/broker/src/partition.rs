@@ -4,7 +4,7 @@
 //! | module | what it does |
 //! | --- | --- |
 //! | `requests` | takes publishes from clients, shards and nodes, and returns their results |
-//! | `intake` | serves users round-robin with their expensive publishes |
+//! | `publish_queue` | serves users round-robin with their expensive publishes |
 //! | `append` | appends them as leader, or refuses them |
 //! | `commit` | takes what is committed, and acknowledges its publishes |
 //! | `dedup` | recognises retried publishes by their producer and sequence number |
@@ -39,7 +39,7 @@ mod commit;
 mod conditions;
 pub mod dedup;
 mod forward;
-mod intake;
+mod publish_queue;
 mod read_chunks;
 mod repair;
 mod requests;
@@ -62,7 +62,7 @@ pub use commit::FurtherCommits;
 pub use forward::{ReplicaOutput, Routing};
 pub use requests::{LocalPublish, Reply, Target};
 pub use state::Origin;
-pub use storage::StoreNews;
+pub use storage::StoreEvent;
 
 use crate::commands::Outbox;
 use crate::commands::pieces::CopyCommand;
@@ -115,7 +115,7 @@ pub struct PartitionsState {
     links: Vec<Replica>,
     dedup: Dedup,
     requests: PendingRequests,
-    intake: intake::Intake,
+    publish_queue: publish_queue::PublishQueue,
     rerouting: reroute::Rerouting,
     backlog: backlog::SwitchBacklog,
     /// Bytes of the publishes in partitions, which have no result yet.
@@ -159,7 +159,7 @@ impl PartitionsState {
             links: Vec::new(),
             dedup: Dedup::new(turn.setup.seed, &turn.config),
             requests: PendingRequests::new(turn.setup.threads()),
-            intake: intake::Intake::default(),
+            publish_queue: publish_queue::PublishQueue::default(),
             rerouting: reroute::Rerouting::new(turn),
             backlog: backlog::SwitchBacklog::new(turn),
             publish_bytes: 0,
@@ -497,9 +497,10 @@ impl PartitionsState {
         count
     }
 
-    /// The size of the publishes without a result, including those that wait in the intake or are rerouted.
+    /// The size of the publishes without a result, including those that wait in the publish queue or are
+    /// rerouted.
     pub const fn publish_bytes(&self) -> usize {
-        self.publish_bytes + self.intake.bytes() + self.rerouting.bytes()
+        self.publish_bytes + self.publish_queue.bytes() + self.rerouting.bytes()
     }
 
     /// The size of the snapshot chunks that were read and are not sent yet.
@@ -557,10 +558,11 @@ impl PartitionsState {
             || self.storage.is_busy()
     }
 
-    /// When a partition, the intake, the store or a snapshot needs the next turn, even without any input.
+    /// When a partition, the publish queue, the store or a snapshot needs the next turn, even without any
+    /// input.
     pub fn wake(&self, now: Time) -> Wake {
         Wake::earliest([
-            self.intake.wake(now),
+            self.publish_queue.wake(now),
             self.rerouting.wake(),
             Wake::at(self.timers.first().map(|(at, _)| *at)),
             Wake::at(self.storage.next_tick()),
@@ -576,7 +578,7 @@ impl PartitionsState {
     }
 
     pub fn invariants(&self) {
-        self.intake.invariants();
+        self.publish_queue.invariants();
         self.rerouting.invariants();
         let bytes = self.table.iter().map(|(_, partition)| partition.publish_bytes()).sum::<usize>();
         assert_eq!(self.publish_bytes, bytes, "the bytes of publishes are miscounted");

@@ -25,7 +25,7 @@ pub mod model;
 mod patcher;
 mod record;
 
-pub use claim::{News, is_disk_fault};
+pub use claim::{ClaimEvent, is_disk_fault};
 pub use evictions::{Eviction, Evictions, Received, eviction_of};
 pub use holder::Holder;
 pub use record::{Content, Owner, Record, Tag, Write};
@@ -160,7 +160,7 @@ pub struct Records<H: Holder> {
     extended_read: Option<SubscriptionId>,
     timers: BTreeSet<(Time, ClaimId, Timer)>,
     evictions: Evictions,
-    news: VecDeque<(ClaimId, News)>,
+    claim_event: VecDeque<(ClaimId, ClaimEvent)>,
     /// While a pass verifies claims: the last one that it has looked at, and the records that it is for.
     verified_to: Option<ClaimId>,
     verifying: LostValues,
@@ -197,7 +197,7 @@ impl<H: Holder> Records<H> {
             extended_read: None,
             timers: BTreeSet::new(),
             evictions: Evictions::new(H::NAME, mailbox),
-            news: VecDeque::new(),
+            claim_event: VecDeque::new(),
             verified_to: None,
             verifying: LostValues::default(),
             unverified: LostValues::default(),
@@ -209,7 +209,7 @@ impl<H: Holder> Records<H> {
     /// then taken from that owner.
     ///
     /// `holder` makes the state of the claim from its id, and `payer` is the user for whom the record is
-    /// stored. The outcome comes from [`Records::poll_news`].
+    /// stored. The outcome comes from [`Records::poll_event`].
     pub fn claim(
         &mut self,
         holder: impl FnOnce(ClaimId) -> H,
@@ -232,7 +232,7 @@ impl<H: Holder> Records<H> {
         self.all.get(&id).map(|claimed| claimed.claim.holder())
     }
 
-    /// Changes the content of an open claim. [`News::Saved`] later reports `version` or a higher one.
+    /// Changes the content of an open claim. [`ClaimEvent::Saved`] later reports `version` or a higher one.
     pub fn save(&mut self, id: ClaimId, version: u32, urgency: Urgency, change: impl FnOnce(&mut H)) {
         self.update(id, urgency, |claim, _| claim.save(version, change));
     }
@@ -259,7 +259,7 @@ impl<H: Holder> Records<H> {
         self.update(id, Urgency::Background, |claim, _| change(claim.holder_mut()));
     }
 
-    /// Writes a record again, so that its claim gets [`News::Lost`] if it does not own it any more.
+    /// Writes a record again, so that its claim gets [`ClaimEvent::Lost`] if it does not own it any more.
     pub fn verify(&mut self, id: ClaimId) {
         self.update(id, Urgency::Urgent, |claim, _| claim.verify());
     }
@@ -269,12 +269,12 @@ impl<H: Holder> Records<H> {
         self.update(id, urgency, |claim, _| claim.close(change));
     }
 
-    /// The next news of a claim that has not been removed.
-    pub fn poll_news(&mut self) -> Option<(ClaimId, News)> {
-        std::iter::from_fn(|| self.news.pop_front()).find(|(id, _)| self.all.contains_key(id))
+    /// The next event of a claim that has not been removed.
+    pub fn poll_event(&mut self) -> Option<(ClaimId, ClaimEvent)> {
+        std::iter::from_fn(|| self.claim_event.pop_front()).find(|(id, _)| self.all.contains_key(id))
     }
 
-    /// Removes a claim after its [`News::Done`].
+    /// Removes a claim after its [`ClaimEvent::Done`].
     pub fn remove(&mut self, id: ClaimId) -> H {
         let Claimed { claim, payer, is_taking, .. } = *self.all.remove(&id).expect("the claim exists");
         assert!(claim.is_done(), "a claim is removed before it is done");
@@ -288,7 +288,7 @@ impl<H: Holder> Records<H> {
             (self.verified_to.is_some() || !self.unverified.is_empty()) && self.has_idle_capacity();
         // The watch on the evictions has to exist exactly while there are claims.
         let is_inbox_outdated = self.evictions.has_inbox() == self.all.is_empty();
-        let is_due = !self.news.is_empty() || has_operation || may_verify || is_inbox_outdated;
+        let is_due = !self.claim_event.is_empty() || has_operation || may_verify || is_inbox_outdated;
         let scan = self.orphans.next_tick().filter(|_| self.may_adopt());
         let timer = self.timers.first().map(|(at, ..)| *at);
         Wake::earliest([Wake::now_if(is_due), self.evictions.wake(), Wake::at(timer), Wake::at(scan)])
@@ -417,7 +417,7 @@ impl<H: Holder> Records<H> {
         }
         for event in events {
             // Saves are frequent, and change nothing about the ownership.
-            if !matches!(event, Event::News(News::Saved(_))) {
+            if !matches!(event, Event::ClaimEvent(ClaimEvent::Saved(_))) {
                 debug!(
                     kind = H::NAME,
                     claim = ?id,
@@ -427,7 +427,7 @@ impl<H: Holder> Records<H> {
                 );
             }
             match event {
-                Event::News(news) => self.news.push_back((id, news)),
+                Event::ClaimEvent(claim_event) => self.claim_event.push_back((id, claim_event)),
                 // The owners of this kind of record learn by other means when to release it.
                 Event::Evict(_) if !H::EVICTS_WHILE_WAITING => {}
                 Event::Evict(owner) => self.evictions.push(Eviction { owner, user, is_replaced: false }),
@@ -694,7 +694,7 @@ impl<H: Holder> Records<H> {
         if patched.is_some() {
             self.all.entry(id).and_modify(|claimed| claimed.patcher.note_patch());
         }
-        self.news.push_back((id, News::Adopted));
+        self.claim_event.push_back((id, ClaimEvent::Adopted));
     }
 
     /// A node that is no member can't name itself as the owner of a record.
@@ -737,7 +737,7 @@ impl<H: Holder> Records<H> {
         let Some(claimed) = self.all.get_mut(&id) else { return true };
         claimed.is_queued[urgency as usize] = false;
         if claimed.claim.is_done() {
-            self.news.push_back((id, News::Done));
+            self.claim_event.push_back((id, ClaimEvent::Done));
             if claimed.patcher.take_patch() {
                 let topic = claimed.claim.holder().topic();
                 self.delete_patch(&topic, topics);
@@ -779,7 +779,7 @@ impl<H: Holder> Records<H> {
                 turn.work += work::of_bytes(message.body.len());
                 let form = match urgency {
                     _ if claim.is_closed() || !turn.routes().allows_patches => Form::Final,
-                    // These writes are seconds apart, and bring the base up to date for a census.
+                    // These writes are seconds apart, and bring the base up to date for a backlog scan.
                     Urgency::Background => Form::Whole,
                     Urgency::Urgent => Form::Smallest,
                 };

@@ -1,5 +1,5 @@
 //! [`Services`]: the features that a shard builds on ordinary topics: consumer groups, presence, connection
-//! events, the readiness probe, and the census of what is owed.
+//! events, the readiness probe, and the backlog scan of what is owed.
 //!
 //! They reach other nodes by publishing and subscribing through the internal client. So they get the order,
 //! replication and failover of partitions, and need no messages of their own between nodes. A protocol can
@@ -9,7 +9,7 @@ pub(crate) mod lost_values;
 pub mod orphans;
 pub mod topics;
 
-use crate::backlog_scan::{Census, SessionCursors, UnprotectedBacklogs};
+use crate::backlog_scan::{BacklogScan, SessionCursors, UnprotectedBacklogs};
 use crate::clients::ledger::Ledger;
 use crate::clients::{Client, Clients, ClientsState};
 use crate::collections::fair_queue::UserKey;
@@ -42,7 +42,7 @@ pub struct ServicesState {
     pub(crate) topics: ServiceTopics,
     pub(crate) groups: Groups,
     ended_groups: EndedGroups,
-    pub(crate) census: Census,
+    pub(crate) backlog_scan: BacklogScan,
     presence: Presence,
     summaries: Summaries,
     connection_events: ConnectionEvents,
@@ -89,7 +89,7 @@ impl ServicesState {
         Self {
             groups: Groups::new(&mut topics),
             ended_groups: EndedGroups::new(&mut topics),
-            census: Census::new(session_cursors),
+            backlog_scan: BacklogScan::new(session_cursors),
             presence: Presence::default(),
             summaries: Summaries::new(&mut topics),
             connection_events: ConnectionEvents::default(),
@@ -119,8 +119,8 @@ impl ServicesState {
             connection_events,
             probe,
             probe_mailbox: _,
-            // It depends on other owners, see `wake_for_census`.
-            census: _,
+            // It depends on other owners, see `wake_for_backlog_scan`.
+            backlog_scan: _,
         } = self;
         // Without capacity these wait for a result of the internal client, which causes a turn.
         let needing_capacity =
@@ -135,21 +135,26 @@ impl ServicesState {
         ])
     }
 
-    pub fn wake_for_census(&self, logs: &Logs, subscriptions: &SubscriptionsState, turn: &Turn) -> Wake {
-        self.census.wake(logs, subscriptions.has_own_page(OwnReader::Census), turn)
+    pub fn wake_for_backlog_scan(
+        &self,
+        logs: &Logs,
+        subscriptions: &SubscriptionsState,
+        turn: &Turn,
+    ) -> Wake {
+        self.backlog_scan.wake(logs, subscriptions.has_own_page(OwnReader::BacklogScan), turn)
     }
 
-    /// The backlogs that a census has not protected, since the start.
+    /// The backlogs that a backlog scan has not protected, since the start.
     pub(crate) const fn backlogs_refused(&self) -> u64 {
-        self.census.refused()
+        self.backlog_scan.refused()
     }
 
     pub const fn poll_unprotected(&mut self) -> Option<UnprotectedBacklogs> {
-        self.census.poll_report()
+        self.backlog_scan.poll_report()
     }
 
-    pub const fn census_bytes(&self) -> usize {
-        self.census.bytes()
+    pub const fn backlog_scan_bytes(&self) -> usize {
+        self.backlog_scan.bytes()
     }
 
     /// The number of tasks that wait for the internal client.
@@ -290,7 +295,7 @@ impl Services<'_> {
     pub fn advance(&mut self, now: Time) {
         self.advance_probe();
         self.advance_groups(now);
-        self.advance_census();
+        self.advance_backlog_scan();
         let ServicesState { topics, presence, summaries, connection_events, ended_groups, .. } = self.state;
         ended_groups.advance(&mut self.logs.values, topics, self.turn);
         summaries.advance(&mut self.logs.values, topics, self.turn);

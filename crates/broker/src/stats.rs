@@ -229,7 +229,7 @@ stats! {
     UncertainGaps "uncertain_gaps" Rare,
     /// Times that a shard has read all stored sessions and groups, to learn which of its messages in memory
     /// they still need.
-    Censuses "censuses" Count,
+    BacklogScans "censuses" Count,
     /// Times that messages which a stored session or a group still needs were treated as mere history,
     /// because such messages take more than half of messages_bytes_max or topics_bytes_max.
     BacklogsUnprotected "backlogs_unprotected" Count,

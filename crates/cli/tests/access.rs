@@ -1,5 +1,5 @@
-//! Access to real nodes: the proofs that listeners require, revocation lists, limited keys, and refusals in
-//! the audit log.
+//! Access to real nodes: the authentication methods that listeners require, revocation lists, limited keys,
+//! and refusals in the audit log.
 
 use crate::command_line::{PROGRAM, fails, multibeam, output, scratch};
 use crate::mqtt::{Device, PASSWORDS};
@@ -110,7 +110,7 @@ impl Site {
 }
 
 #[test]
-fn each_listener_checks_the_proofs_that_it_requires() {
+fn each_listener_checks_the_auth_methods_that_it_requires() {
     let oven = Some("oven");
     let attempts =
         [(oven, Some("secret")), (oven, Some("wrong")), (oven, None), (None, Some("secret")), (None, None)];

@@ -12,9 +12,9 @@ use crate::isolation::{Isolation, IsolationTimer};
 use crate::lease::{DamagedFences, FenceRequest, FenceTarget, FenceVote, GrantBasis, Grantor, LeaseHolder};
 use crate::metadata::{ClusterMetadata, Outcome};
 use crate::peers::{Contact, PeerState, PeerStatus, Peers};
-use crate::proof::{LinkCheck, PeerLink, check_link};
 use crate::reachability::{LinkReport, REPORT_HEARTBEATS, Reachability};
 use crate::revocations::RevocationWatch;
+use crate::verification::{LinkCheck, PeerLink, check_link};
 use multibeam_model::mutations::{self, Mutation};
 use multibeam_model::{Replica, Time};
 use multibeam_wire::link::{
@@ -113,7 +113,7 @@ pub struct Agent {
     /// The last heartbeat whose answers may have been left unread for a while.
     deferred: u64,
     signed_off: bool,
-    /// See [`Agent::await_witnesses`].
+    /// See [`Agent::await_write_counters`].
     unconfirmed_until: Time,
     requests: LeaseRequests,
     outputs: VecDeque<Output>,
@@ -255,7 +255,7 @@ impl Agent {
         incumbent(&self.metadata, peer).map(|listed| (listed.disk, listed.address))
     }
 
-    /// Where a peer has to answer after [`LinkCheck::Unproven`] or [`LinkCheck::Contested`].
+    /// Where a peer has to answer after [`LinkCheck::Unverified`] or [`LinkCheck::Contested`].
     #[must_use]
     pub fn addresses_on_record(&self, peer: &Identity) -> BTreeSet<SmolStr> {
         let listed = self.metadata.listed(peer.node, peer.disk).map(|listed| listed.address.into());
@@ -267,11 +267,11 @@ impl Agent {
     /// Ignored unless [`Agent::check_link`] accepts it.
     pub fn handle_link_opened(&mut self, link: &PeerLink<'_>, hello: Option<&LinkHello<'_>>, now: Time) {
         let check = self.check_link(link, now);
-        let LinkCheck::Accepted(proof) = check else {
+        let LinkCheck::Accepted(verification) = check else {
             debug!(peer = %link.peer.node, ?check, "ignoring a control connection that is not accepted");
             return;
         };
-        self.peers.handle_link_opened(link.peer, proof, hello, now);
+        self.peers.handle_link_opened(link.peer, verification, hello, now);
         self.mark_active();
         self.update(now);
     }
@@ -619,7 +619,7 @@ impl Agent {
     pub fn tick(&mut self, now: Time) {
         // A tick that comes late shows that this process did not run, and that time is not silence of the
         // peers.
-        self.peers.standstill.handle_tick(now);
+        self.peers.pause_detector.handle_tick(now);
         if self.heartbeat_at <= now {
             self.heartbeat_at = now.next_multiple(self.config.heartbeat);
             self.send_heartbeats(now);
@@ -637,7 +637,7 @@ impl Agent {
         let is_idle = self.peers.is_empty() || !self.raft.voters.contains(self.own.disk);
         let soon = if is_idle { self.heartbeat_at } else { now.next_multiple(self.config.heartbeat / 4) };
         let next = soon.min(self.heartbeat_at);
-        self.peers.standstill.expect_tick(next);
+        self.peers.pause_detector.expect_tick(next);
         next
     }
 
@@ -664,13 +664,13 @@ impl Agent {
     }
 
     /// For `silent_after`, this voter grants no lease unless it has dialled all other voters. One of them may
-    /// know that this node's disk was rolled back and has lost fencing votes ([`super::Standing`]).
-    pub fn await_witnesses(&mut self, now: Time) {
+    /// know that this node's disk was rolled back and has lost fencing votes ([`super::RollbackCheck`]).
+    pub fn await_write_counters(&mut self, now: Time) {
         self.unconfirmed_until = now + self.config.silent_after;
     }
 
     /// Whether this node may grant leases: it belongs to a set of voters that it has applied, and its peers
-    /// have had the chance to tell it that its disk was rolled back (see [`Agent::await_witnesses`]).
+    /// have had the chance to tell it that its disk was rolled back (see [`Agent::await_write_counters`]).
     fn may_grant(&self, now: Time) -> bool {
         let has_confirmed =
             |voter| voter == self.own.disk || self.peers.get(voter).is_some_and(|peer| peer.dialled);

@@ -24,7 +24,7 @@ use crate::lease::{FenceRequest, FenceTarget, FenceVote};
 use crate::metadata::{Batch, ClusterMetadata, Op, Outcome, Refusal, hash_of_file};
 use crate::peers::Contact;
 use crate::reachability::LinkReport;
-use crate::{NodeIdentity, Peers, Proof, with_clock_drift};
+use crate::{NodeIdentity, Peers, Verification, with_clock_drift};
 pub use copies::{MemberLogs, best_copy};
 use exclusion::Exclusion;
 use fencing::Fencing;
@@ -265,7 +265,7 @@ impl Controller {
         actions
     }
 
-    /// Resigns if the disk of this node hangs, or if its process keeps standing still.
+    /// Resigns if the disk of this node hangs, or if its process keeps pausing.
     fn resign_if_unfit(&mut self, input: &ControllerInput<'_>, now: Time) {
         let has_successor = input.raft.voters.all().any(|voter| input.is_working(voter, now));
         // Raft notices a disk that hangs only when it has something to write, but fencing votes need the disk
@@ -372,12 +372,12 @@ impl Observed {
     /// Updates the observations. Returns whether this process stood still.
     ///
     /// It *stood still* if it has not run for two heartbeats. `has_broken_links` says whether any member
-    /// reports a broken link. A standstill counts as a dropout, which can make a controller resign, only then
+    /// reports a broken link. A pause counts as a dropout, which can make a controller resign, only then
     /// or if no majority is heard.
     fn update(&mut self, input: &ControllerInput<'_>, has_broken_links: bool, now: Time) -> bool {
         let ControllerInput { own, raft, config, .. } = input;
         let stood_still = now.since(std::mem::replace(&mut self.updated_at, now)) >= config.heartbeat * 2;
-        // After a standstill, frames of the peers are still unread. If this node was cut off, the others may
+        // After a pause, frames of the peers are still unread. If this node was cut off, the others may
         // not be back yet. And without a vote, it does not hear all members.
         let hears_majority = raft.voters.majority(|voter| input.is_alive(voter, now));
         self.dropouts.observe(stood_still, hears_majority && !has_broken_links, now);
@@ -448,12 +448,14 @@ const fn joining(op: &Op) -> Option<(NodeId, Incarnation)> {
 fn supported_level(input: &ControllerInput<'_>) -> u16 {
     let members = input.metadata.members().values().map(|member| member.feature_level);
     let away = input.metadata.departed().values().filter(|gone| gone.reason.may_return());
-    let peers = input.peers.iter().filter(|(_, peer)| peer.proof != Proof::None && peer.is_linked());
+    let peers =
+        input.peers.iter().filter(|(_, peer)| peer.verification != Verification::None && peer.is_linked());
     let others = away.map(|gone| gone.feature_level).chain(peers.map(|(_, peer)| peer.feature_level));
     members.chain(others).fold(input.config.feature_level, u16::min)
 }
 
-/// A `Join` for this node and each connected and proven peer that is not a member in its present incarnation.
+/// A `Join` for this node and each connected and verified peer that is not a member in its present
+/// incarnation.
 fn joins(input: &ControllerInput<'_>, now: Time) -> Vec<Op> {
     let own = input.own;
     let may_join = |node: NodeId, incarnation: Incarnation, disk: DiskId, address: &str| {
@@ -480,14 +482,14 @@ fn joins(input: &ControllerInput<'_>, now: Time) -> Vec<Op> {
     }
     for (disk, peer) in input.peers.iter() {
         let steady = peer.linked_since.is_some_and(|since| now.since(since) >= input.config.join_debounce);
-        let is_proven = match peer.proof {
-            Proof::None => false,
+        let is_verified = match peer.verification {
+            Verification::None => false,
             // The node may have joined at another address since.
-            Proof::Address => input.metadata.expects(peer.node, disk, &peer.address),
-            Proof::Trusted => true,
+            Verification::Address => input.metadata.expects(peer.node, disk, &peer.address),
+            Verification::Trusted => true,
         };
         let joins = steady
-            && is_proven
+            && is_verified
             && peer.is_linked()
             && input.peers.contact(peer, now) == Contact::Alive
             && may_join(peer.node, peer.incarnation, disk, &peer.address)

@@ -14,7 +14,7 @@ use crate::controller::ControllerInput;
 use crate::handshake::RefusedPeer;
 use crate::metadata::{ClusterMetadata, ListedNode};
 use crate::peers::Contact;
-use crate::proof::PeerLink;
+use crate::verification::PeerLink;
 use multibeam_model::Time;
 use multibeam_wire::link::Identity;
 

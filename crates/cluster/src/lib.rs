@@ -23,13 +23,13 @@
 //! | --- | --- |
 //! | `peers`, `reachability`, `health` | whether a peer is alive, and which links are broken |
 //! | `lease` | whether a node may lead, and when a fence takes effect |
-//! | `isolation`, `standstill` | when a node counts as cut off, or as having been paused |
+//! | `isolation`, `pause_detector` | when a node counts as cut off, or as having been paused |
 //! | `elections` | when a voter stands for controller |
 //! | `controller` | failovers, exclusions and the set of voters |
 //! | `placement`, `assignment` | which nodes get the replicas of a partition, and which one should lead |
 //! | [`metadata`] | whether a proposed change is applied, such as one of an in-sync set |
-//! | `handshake`, `proof`, `duplicates` | whether a link belongs to this cluster, and to the node that it claims |
-//! | `standing`, `survivors` | whether a disk has gone back in time; recovery without a majority |
+//! | `handshake`, `verification`, `duplicates` | whether a link belongs to this cluster, and to the node that it claims |
+//! | `rollback_check`, `survivors` | whether a disk has gone back in time; recovery without a majority |
 //! | `balance`, `readiness`, `clocks`, `revocations` | redirects for balance; whether a node may stop; the agreed time; revoked tokens |
 
 #![forbid(unsafe_code)]
@@ -47,17 +47,17 @@ mod health;
 mod isolation;
 mod lease;
 pub mod metadata;
+mod pause_detector;
 mod peers;
 mod placement;
-mod proof;
 mod reachability;
 mod readiness;
 mod revocations;
-mod standing;
-mod standstill;
+mod rollback_check;
 mod survivors;
 #[cfg(test)]
 mod tests;
+mod verification;
 
 pub use agent::{Agent, LeaseRequests, NodeIdentity, Output};
 pub use assignment::Assignment;
@@ -74,12 +74,12 @@ pub use isolation::Isolation;
 pub use lease::{DamagedFences, FenceRequest, FenceTarget, FenceVote, Grantor, LeaseHolder};
 pub use peers::{Contact, PeerState, PeerStatus, Peers};
 pub use placement::{MEMBERS_MAX, Placement, PlacementError, WEIGHT_MAX};
-pub use proof::{LinkCheck, PeerLink, Proof};
 pub use reachability::LinkReport;
 pub use readiness::{Readiness, StopRisk};
 pub use revocations::RevocationWatch;
-pub use standing::{OwnState, Standing, Witness};
+pub use rollback_check::{OwnState, RollbackCheck, WriteCounters};
 pub use survivors::NotRecoverable;
+pub use verification::{LinkCheck, PeerLink, Verification};
 
 /// The clock rates of any two nodes differ by at most this factor (R7): 11 to 10.
 const RATE_NUMERATOR: u32 = 11;

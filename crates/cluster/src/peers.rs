@@ -1,9 +1,9 @@
 //! Peers: the nodes that are or were connected to this one, when each was heard last, and its ids and
 //! addresses.
 
+use crate::pause_detector::PauseDetector;
 use crate::placement::WEIGHT_MAX;
-use crate::proof::Proof;
-use crate::standstill::Standstill;
+use crate::verification::Verification;
 use multibeam_model::Time;
 use multibeam_wire::link::{
     ClusterId, ConsensusReport, DiskId, Epoch, Identity, Incarnation, Leadership, Lease, LinkHeartbeat,
@@ -58,8 +58,8 @@ impl Contact {
 pub struct PeerState {
     pub node: NodeId,
     pub incarnation: Incarnation,
-    /// How the peer has proven its ids.
-    pub proof: Proof,
+    /// How the peer has verified its ids.
+    pub verification: Verification,
     /// 0 while it belongs to no cluster.
     pub cluster: ClusterId,
     /// Where other nodes connect to it; empty until it has dialled this node.
@@ -101,11 +101,11 @@ pub struct PeerState {
 }
 
 impl PeerState {
-    fn new(peer: &Identity, proof: Proof, now: Time) -> Self {
+    fn new(peer: &Identity, verification: Verification, now: Time) -> Self {
         Self {
             node: peer.node,
             incarnation: peer.incarnation,
-            proof,
+            verification,
             cluster: peer.cluster,
             address: SmolStr::default(),
             clients: SmolStr::default(),
@@ -187,7 +187,7 @@ pub struct Peers {
     has_changed: bool,
     heartbeat: Duration,
     silent_after: Duration,
-    pub(crate) standstill: Standstill,
+    pub(crate) pause_detector: PauseDetector,
 }
 
 impl Peers {
@@ -199,7 +199,7 @@ impl Peers {
             has_changed: false,
             heartbeat,
             silent_after,
-            standstill: Standstill::new(heartbeat / 2),
+            pause_detector: PauseDetector::new(heartbeat / 2),
         }
     }
 
@@ -215,24 +215,24 @@ impl Peers {
         self.by_disk.iter().map(|(disk, peer)| (*disk, peer))
     }
 
-    /// A control connection is open, and [`super::proof::check_link`] has accepted it.
+    /// A control connection is open, and [`super::verification::check_link`] has accepted it.
     ///
     /// `hello` is set if the peer has dialled, and has its addresses and settings. It is `None` if this node
     /// has dialled.
     pub(crate) fn handle_link_opened(
         &mut self,
         peer: &Identity,
-        proof: Proof,
+        verification: Verification,
         hello: Option<&LinkHello<'_>>,
         now: Time,
     ) {
         // Nothing that an earlier process has said holds for a new one.
         if !self.by_disk.get(&peer.disk).is_some_and(|state| state.is_same_process(peer)) {
             self.evict_if_full(now);
-            self.by_disk.insert(peer.disk, PeerState::new(peer, proof, now));
+            self.by_disk.insert(peer.disk, PeerState::new(peer, verification, now));
         }
         let state = self.by_disk.get_mut(&peer.disk).expect("the entry was found or inserted just now");
-        state.proof = state.proof.max(proof);
+        state.verification = state.verification.max(verification);
         state.cluster = peer.cluster;
         state.heard = now;
         match hello {
@@ -378,10 +378,10 @@ impl Peers {
         }
     }
 
-    /// The contact with a peer that was last heard at `heard`. A standstill of this process does not count as
+    /// The contact with a peer that was last heard at `heard`. A pause of this process does not count as
     /// silence.
     pub(crate) fn contact_since(&self, heard: Time, now: Time) -> Contact {
-        Contact::of(self.standstill.silent_since(heard, now), self.heartbeat, self.silent_after, now)
+        Contact::of(self.pause_detector.silent_since(heard, now), self.heartbeat, self.silent_after, now)
     }
 
     /// Whether the node of a disk is connected and not silent.

@@ -117,9 +117,9 @@ impl Reachability {
             self.lacks_majority_since = None;
         }
         self.update_outages(input, now);
-        // Peers close their links to a process that keeps standing still. It must not report them as the
+        // Peers close their links to a process that keeps pausing. It must not report them as the
         // unstable ones.
-        if let Some(end) = input.peers.standstill.end_of_long(config.silent_after / 2, now) {
+        if let Some(end) = input.peers.pause_detector.end_of_long(config.silent_after / 2, now) {
             self.outages.values_mut().for_each(|outage| outage.began = outage.began.max(end));
         }
         // After a long network partition, each link needs its own time to be dialled again. The last ones

@@ -42,7 +42,7 @@ struct Catalog1 {
     origin: u64,
     flushed: u64,
     _last_number: u64,
-    _horizon_ms: u64,
+    _retention_clock_ms: u64,
     replicas: BTreeMap<u64, Listed<1>>,
     _garbage: Vec<u64>,
 }
@@ -59,7 +59,7 @@ struct Catalog5 {
     origin: u64,
     flushed: Mark,
     _last_number: u64,
-    _horizon: (u64, Option<u64>),
+    _retention_clock: (u64, Option<u64>),
     replicas: BTreeMap<u64, Listed<5>>,
     _garbage: Vec<u64>,
 }
@@ -197,7 +197,7 @@ impl Source for Directory {
             let (key, bytes) = stored?;
             self.read_block(key.value(), bytes.value())
         });
-        // The last one covers the offsets whose blocks a sweep has removed.
+        // The last one covers the offsets whose blocks a compaction has removed.
         let unflushed =
             replica.unflushed.iter().cloned().chain([SnapshotChunk { to: end, ..Default::default() }]);
         let mut chunk_of = replica.chunker();

@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 const PURGE_HEADER: &str = "$purged";
 
-type Sweeps<const F: u8> =
+type Compactions<const F: u8> =
     (u64, u64, Added<F, u64>, [Option<u64>; 2], [u64; 4], Option<(u64, Retention<F>)>, Added<F, bool>);
 
 /// What a flush has stored of a replica: all of its state, and the topics and values that have changed.
@@ -32,7 +32,7 @@ pub(crate) struct Summary<const F: u8> {
     evicted_to: Offset,
     incomplete_to: Added<F, Offset>,
     _aged_to: Added<F, Offset>,
-    _sweeps: Sweeps<F>,
+    _compactions: Compactions<F>,
     _expiring: Added<F, Vec<(u8, [u64; 3])>>,
     _bytes_by_user: [[u64; 32]; 3],
     heads: Vec<(SmolStr, Head, HeadRest<F>)>,
@@ -197,7 +197,7 @@ impl Replica {
     }
 
     /// Returns a function that makes the next chunk of its backup from a block or an unflushed chunk. It
-    /// drops the messages that only waited for a sweep, and lists the topics that have lost any.
+    /// drops the messages that only waited for a compaction, and lists the topics that have lost any.
     pub(crate) fn chunker(&self) -> impl FnMut(SnapshotChunk) -> SnapshotChunk {
         let mut starts: Vec<_> = self.heads.iter().map(|(topic, head)| (head.start, topic)).collect();
         starts.retain(|(start, _)| *start > Offset(0));

@@ -98,8 +98,8 @@ mutations! {
     /// A full node evicts the young topic that it has used last, instead of the oldest one. It tests the
     /// oracle for the order of eviction on a full node (K1).
     NewestEvicted "newest-evicted",
-    /// A census marks nothing, so a full node evicts what sessions and groups have not read. It tests the
-    /// oracle that unread messages are evicted last (K2).
+    /// A backlog scan marks nothing, so a full node evicts what sessions and groups have not read. It tests
+    /// the oracle that unread messages are evicted last (K2).
     OwedNotMarked "owed-not-marked",
     /// A replica that catches up keeps the limits that it had before. It tests the check that in-sync
     /// replicas retain the same messages (K4).
@@ -120,7 +120,7 @@ mutations! {
     WorkUnlimited "work-unlimited",
     /// The publishes of a user enter their partitions at once, however many bytes they have. It tests the
     /// oracle that a flood does not delay other users (P11).
-    IntakeUnlimited "intake-unlimited",
+    PublishQueueUnlimited "publish-queue-unlimited",
     /// The progress of a shared subscription stays after its last session has ended. It tests the check that
     /// nothing is left of clients that are gone.
     EndedGroupKept "ended-group-kept",
@@ -254,7 +254,7 @@ mutations! {
     AckBeforeSync "ack-before-sync",
     /// A leader that has just started does not compare its log with those of other replicas. It tests the
     /// rule, in the model of replication, that a restarted leader proves its log (D8).
-    LeadsUnproven "leads-unproven",
+    LeadsUnvalidated "leads-unvalidated",
 }
 
 #[cfg(any(test, feature = "mutations"))]

@@ -123,7 +123,7 @@ pub struct SnapshotChunk<E = Arc<Entry>> {
     /// Sorted by offset.
     pub retained: Vec<Retained<E>>,
     /// The offsets of those that are owed to a session or a group. The copy may fill a budget before the
-    /// replica's own census has ended.
+    /// replica's own backlog scan has ended.
     pub owed: Vec<Offset>,
     /// If `evicted_to` is after `from`: the topics in memory that were not evicted, each as the offset of its
     /// last message up to `from`. The replica keeps what it has of them. The list is sorted.

@@ -292,7 +292,7 @@ pub struct RestoredReplica {
     /// The committed state without its messages, which stay on disk.
     pub committed: SnapshotChunk,
     pub tail: VecDeque<Arc<Entry>>,
-    /// The process that has closed the store in order while this replica was proven (D18).
+    /// The process that has closed the store in order while this replica was validated (D18).
     pub closed_by: Option<Incarnation>,
     /// A salvage has rebuilt its state from the blocks, so it may lack heads and last values that no repair
     /// brings back. It keeps its log only if it becomes the leader of a new generation (D19).

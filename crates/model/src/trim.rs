@@ -15,8 +15,8 @@ use multibeam_wire::Offset;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-/// The former limits that a replica remembers. Each change begins a sweep, so older ones have long had their
-/// effect.
+/// The former limits that a replica remembers. Each change begins a compaction, so older ones have long had
+/// their effect.
 const FORMER_MAX: usize = 16;
 
 /// The settings of a class that decide what its topics retain, as far as the disk has room for that.
@@ -130,8 +130,8 @@ pub struct Trim {
     pub burst_to: Offset,
 }
 
-/// Limits that a later trim has replaced. What they had displaced by then stays gone, even if no sweep has
-/// removed it yet.
+/// Limits that a later trim has replaced. What they had displaced by then stays gone, even if no compaction
+/// has removed it yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct FormerLimits {
     pub limits: Limits,

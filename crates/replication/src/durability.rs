@@ -33,7 +33,7 @@ pub(crate) struct Durability {
     pub(crate) tail_epoch: u64,
     /// Whether a leader has confirmed the log since this process started. Until then, the disk may have gone
     /// back to an earlier state.
-    pub(crate) is_proven: bool,
+    pub(crate) is_validated: bool,
     /// See [`multibeam_model::store::RestoredReplica::closed_by`].
     pub(crate) closed_by: Option<Incarnation>,
     /// See [`multibeam_model::store::RestoredReplica::is_rebuilt`].
@@ -92,7 +92,7 @@ impl Durability {
             Change::Open { epoch, .. } => {
                 self.tail_epoch = *epoch;
                 // The log is now that of a leader which has all committed messages.
-                self.is_proven = true;
+                self.is_validated = true;
                 self.is_rebuilt = false;
                 self.forget_synced_tail();
             }

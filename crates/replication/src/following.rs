@@ -10,8 +10,8 @@
 //! A replica that cannot take a message answers with HAVE, and the leader goes back to that offset. A replica
 //! on disk sends ACK and COPIED only after the sync, see `on_disk`.
 //!
-//! A replica on disk is *proven* once it knows that its disk has not gone back to an earlier state while the
-//! node was down.
+//! A replica on disk is *validated* once it knows that its disk has not gone back to an earlier state while
+//! the node was down.
 
 use crate::{Committed, Replication};
 use multibeam_model::ancestors::Ancestors;
@@ -194,7 +194,7 @@ impl Replication {
                 leader_commit = commit.0,
                 commit = self.commit.0,
                 end = self.end().0,
-                is_proven = self.is_proven(),
+                is_validated = self.is_validated(),
                 %reason,
                 "refusing the tail of a leader"
             );
@@ -242,7 +242,7 @@ impl Replication {
         // good for that: a later leader may have replaced it before the disk went back to an earlier state
         // (D10). An OPEN that follows a refused chunk needs no such care, because it begins after the end of
         // this log.
-        let trusted_to = if self.is_proven() { self.end() } else { self.commit };
+        let trusted_to = if self.is_validated() { self.end() } else { self.commit };
         if commit > trusted_to {
             return Err(LogRefusal::Gap);
         }

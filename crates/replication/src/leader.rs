@@ -16,10 +16,10 @@
 //! | [`Proposals`] | the changes of the record that may still be applied, including a hand-over |
 //! | [`JoinWait`] | the pause of commits that lets a replica catch up |
 //! | [`Seal`] | the pause of appends for the switch to new classes |
-//! | [`Proof`] | the answers that show a restarted leader that its log is complete |
+//! | [`Validation`] | the answers that show a restarted leader that its log is complete |
 //! | [`Policy`] | none: it reads the record and the followers, and says what the record should be |
 //!
-//! A leader is *proven* once it knows that its log is complete. Only one on disk that has just started is
+//! A leader is *validated* once it knows that its log is complete. Only one on disk that has just started is
 //! not: its disk may have gone back to an earlier state, so it first compares its log with those of the
 //! others (D8). The *placed* replicas are those that the controller wants the partition to have.
 
@@ -37,8 +37,8 @@ pub use policy::Writability;
 pub use proposals::PROPOSAL_RETRY;
 
 use crate::pace::SlowReplicas;
-use crate::proof::Proof;
 use crate::transfer::Transfer;
+use crate::validation::Validation;
 use follower::{Follower, Sender};
 use followers::Followers;
 use join_wait::JoinWait;
@@ -121,8 +121,8 @@ pub(crate) struct Leader {
     acked_to_publishers: Offset,
     /// Set until a leader on disk that has just started knows that its log is complete. It sends nothing but
     /// ASK meanwhile.
-    proof: Option<Proof>,
-    /// Whether [`Leader::begin_if_proven`] has returned true.
+    validation: Option<Validation>,
+    /// Whether [`Leader::begin_if_validated`] has returned true.
     has_begun: bool,
 }
 
@@ -132,7 +132,7 @@ impl Leader {
         partition: PartitionId,
         own: Replica,
         is_on_disk: bool,
-        is_proven: bool,
+        is_validated: bool,
         now: Time,
     ) -> Self {
         Self {
@@ -146,7 +146,7 @@ impl Leader {
             join_wait: JoinWait::new(now),
             seal: None,
             acked_to_publishers: Offset(0),
-            proof: (!is_proven).then(Proof::default),
+            validation: (!is_validated).then(Validation::default),
             has_begun: false,
         }
     }
@@ -186,15 +186,15 @@ impl Leader {
         );
     }
 
-    /// Ends the proof if it is complete. Returns true once: when this leader first knows that its log is
-    /// complete, which is at once if it needs no proof.
-    pub(crate) fn begin_if_proven(&mut self) -> bool {
-        if self.proof.take_if(|proof| proof.is_complete(&self.record)).is_some() {
+    /// Ends the validation if it is complete. Returns true once: when this leader first knows that its log is
+    /// complete, which is at once if it needs no validation.
+    pub(crate) fn begin_if_validated(&mut self) -> bool {
+        if self.validation.take_if(|validation| validation.is_complete(&self.record)).is_some() {
             debug!(partition = %self.partition, "no replica is ahead of the restarted leader");
             // A replica that was ahead may have been chosen, and has left since.
             self.proposals.forget_successor();
         }
-        if self.proof.is_some() || self.has_begun {
+        if self.validation.is_some() || self.has_begun {
             return false;
         }
         self.has_begun = true;
@@ -291,9 +291,9 @@ impl Leader {
 
     /// Handles what a HAVE means in addition on disk. `is_ahead`: its log may have more than the leader's.
     pub(crate) fn handle_have_on_disk(&mut self, from: Replica, is_ahead: bool) {
-        if let Some(proof) = &mut self.proof {
+        if let Some(validation) = &mut self.validation {
             debug!(partition = %self.partition, replica = %from.node, is_ahead, "compared the logs");
-            proof.add_answer(from, is_ahead);
+            validation.add_answer(from, is_ahead);
         }
         // A replica that is not required may have deleted its log since its last ACK. That ACK must not get
         // it into the in-sync set (D11).
@@ -348,8 +348,8 @@ impl Leader {
     }
 
     /// Whether it no longer has to compare its log with those of other replicas (D8).
-    pub(crate) const fn is_proven(&self) -> bool {
-        self.proof.is_none()
+    pub(crate) const fn is_validated(&self) -> bool {
+        self.validation.is_none()
     }
 
     /// Whether commits wait for a replica that is about to join.
@@ -392,8 +392,8 @@ impl Leader {
     /// acknowledged an OPEN of this leader epoch.
     #[inline(always)]
     fn lowest_ack(&self, own_end: Offset) -> Option<Offset> {
-        // The log of an unproven leader may lack messages that were acknowledged (D8).
-        if self.proof.is_some() {
+        // The log of an unvalidated leader may lack messages that were acknowledged (D8).
+        if self.validation.is_some() {
             return None;
         }
         let acked = |replica| self.followers.get(replica).and_then(Follower::acked);
@@ -422,8 +422,9 @@ impl Leader {
         self.acked_to_publishers
     }
 
-    /// Whether this leader knows everything that was ever committed: it is proven, all required replicas have
-    /// acknowledged an OPEN of its epoch, and it has not proposed a successor. `end` is the end of its log.
+    /// Whether this leader knows everything that was ever committed: it is validated, all required replicas
+    /// have acknowledged an OPEN of its epoch, and it has not proposed a successor. `end` is the end of its
+    /// log.
     pub(crate) fn is_ready(&self, end: Offset) -> bool {
         !self.is_handing_over() && self.lowest_ack(end).is_some()
     }
@@ -434,7 +435,7 @@ impl Leader {
             **replica == self.own || self.followers.get(**replica).is_some_and(Follower::is_open)
         };
         let mut reachable = self.record.in_sync.iter().filter(gets_entries);
-        self.proof.is_none() && (0..self.record.min_in_sync).all(|_| reachable.next().is_some())
+        self.validation.is_none() && (0..self.record.min_in_sync).all(|_| reachable.next().is_some())
     }
 
     pub(crate) fn writability(&self, now: Time) -> Writability {
@@ -445,7 +446,7 @@ impl Leader {
     /// now; `None` if there is no limit.
     #[inline]
     pub(crate) fn append_limit(&self, now: Time) -> Option<Offset> {
-        let for_copies = self.seal.as_ref().and_then(|seal| seal.brake().append_limit(now));
+        let for_copies = self.seal.as_ref().and_then(|seal| seal.throttle().append_limit(now));
         // Only a replica on disk reports its progress with a snapshot.
         if !self.is_on_disk {
             return for_copies;
@@ -465,9 +466,11 @@ impl Leader {
     /// Whether a node that knows the record of `partition_epoch` may delete its replica (D11).
     ///
     /// Each replica that is in sync, proposed or placed has a follower. The leader's record must be as new as
-    /// that of the node, and an unproven leader may still need the node's log.
+    /// that of the node, and an unvalidated leader may still need the node's log.
     pub(crate) fn may_drop(&self, node: NodeId, partition_epoch: u64) -> bool {
-        self.proof.is_none() && self.record.partition_epoch >= partition_epoch && !self.has_follower_on(node)
+        self.validation.is_none()
+            && self.record.partition_epoch >= partition_epoch
+            && !self.has_follower_on(node)
     }
 
     /// Whether the next snapshot chunk of a linked follower would begin after this offset. If not, reading
@@ -479,8 +482,8 @@ impl Leader {
     /// If the next message to a node is a snapshot chunk, returns the offset after which it has to begin.
     /// `applied` is the leader's commit offset.
     pub(crate) fn snapshot_needed(&self, to: NodeId, applied: Offset) -> Option<Offset> {
-        // An unproven leader sends nothing but ASK.
-        if self.proof.is_some() {
+        // An unvalidated leader sends nothing but ASK.
+        if self.validation.is_some() {
             return None;
         }
         self.followers.linked_on(to)?.snapshot_needed(applied)
@@ -489,7 +492,7 @@ impl Leader {
     /// Returns the next ASK, SNAPSHOT, OPEN or ENTRIES for the follower on a node. The message counts as
     /// sent, so the caller must send it. `make_chunk` builds the chunk that begins after the given offset,
     /// and is only called for a SNAPSHOT. Returns `None` if the node has no linked follower, if that has been
-    /// sent everything, or if the leader has to wait for its answer or for its own proof.
+    /// sent everything, or if the leader has to wait for its answer or for its own validation.
     pub(crate) fn poll_message(
         &mut self,
         to: NodeId,
@@ -501,7 +504,7 @@ impl Leader {
             record: &self.record,
             log,
             is_on_disk: self.is_on_disk,
-            is_proven: self.is_proven(),
+            is_validated: self.is_validated(),
         };
         self.followers.linked_on_mut(to)?.poll_message(&sender, make_chunk)
     }
@@ -538,16 +541,16 @@ impl Leader {
         }
         self.join_wait.end_if_expired(self.partition, now);
         // If an in-sync replica has turned out to be ahead of this restarted leader, that one has to lead.
-        if let Some(proof) = &self.proof {
-            self.proposals.set_successor(self.partition, proof.successor(&self.record));
+        if let Some(validation) = &self.validation {
+            self.proposals.set_successor(self.partition, validation.successor(&self.record));
         }
         let stage = self.wanted_stage(tail, copied, now);
         let is_needed = self.needs_proposal(tail.applied, now) || stage != self.record.stage();
         if !is_needed || self.proposals.retry_at().is_some_and(|at| now < at) {
             return None;
         }
-        // An unproven leader only hands over. It could otherwise drop the replica that has what it lacks.
-        let in_sync = match self.proof {
+        // An unvalidated leader only hands over. It could otherwise drop the replica that has what it lacks.
+        let in_sync = match self.validation {
             Some(_) => self.record.in_sync.clone(),
             None => self.policy(now).wanted_in_sync(tail.applied),
         };
@@ -601,7 +604,7 @@ impl Leader {
 
     /// Whether the record may need a change. Most calls of `poll_proposal` end here, without an allocation.
     fn needs_proposal(&self, applied: Offset, now: Time) -> bool {
-        if self.proof.is_some() {
+        if self.validation.is_some() {
             return self.proposals.has_successor();
         }
         self.proposals.is_unsettled()
@@ -645,7 +648,7 @@ impl Leader {
     pub(crate) fn next_proposal(&self) -> Option<Time> {
         // The leader keeps looking for a successor, or for the time at which it may append again.
         let is_braking = self.transfers().any(|(_, transfer)| transfer.is_braking())
-            || self.seal.as_ref().is_some_and(|seal| seal.brake().is_braking());
+            || self.seal.as_ref().is_some_and(|seal| seal.throttle().is_braking());
         if self.cannot_write() || is_braking {
             return Some(OVERDUE);
         }

@@ -122,7 +122,7 @@ impl Replication {
         };
         // With a `min_in_sync` of 1, the leader has begun to lead without asking. Neither log may be
         // discarded for the other, because both may have acknowledged messages.
-        if has_gone_back && leader.is_proven() {
+        if has_gone_back && leader.is_validated() {
             warn!(
                 partition = %self.partition,
                 replica = %from.node,
@@ -135,7 +135,7 @@ impl Replication {
         // A leader on disk that has just started collects these comparisons until it knows that its own log
         // is complete (D8). It then stores its new epoch, and begins to lead.
         leader.handle_have_on_disk(from, is_ahead);
-        self.open_own_tail_if_proven();
+        self.open_own_tail_if_validated();
     }
 
     /// Handles COPIED: a replica on disk has synced the snapshot up to `to`. `fault` says why its store may

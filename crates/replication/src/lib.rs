@@ -36,8 +36,8 @@
 //! is space for its messages. The rules, and the history that breaks each one if it is missing, are in
 //! `docs/internals/replication.md`.
 //!
-//! A replica on disk is *proven* once it knows that its disk has not gone back to an earlier state while the
-//! node was down. To *relabel* a log is to keep its messages under a new generation.
+//! A replica on disk is *validated* once it knows that its disk has not gone back to an earlier state while
+//! the node was down. To *relabel* a log is to keep its messages under a new generation.
 
 #![forbid(unsafe_code)]
 
@@ -49,10 +49,10 @@ mod leader;
 mod leading;
 mod on_disk;
 mod pace;
-mod proof;
 mod relabel;
 mod split;
 mod transfer;
+mod validation;
 
 pub use leader::{HAND_OVER_AFTER, PROPOSAL_RETRY, REPLICA_STALL_MAX, TAIL_BYTES_MAX, Writability};
 pub use leading::PublishStop;
@@ -217,7 +217,7 @@ impl Replication {
         }
         self.update_parent(&info);
         // These two only concern a replica on disk. The first notes whether it should ask the leader to
-        // delete its log. The second makes it proven if the previous process of this node has closed it in
+        // delete its log. The second makes it validated if the previous process of this node has closed it in
         // order.
         self.update_leave(&info, now);
         self.trust_orderly_close(info.predecessor);
@@ -252,7 +252,7 @@ impl Replication {
         leader.update(info, &self.connected, end, now);
         // Once a new leader knows that its log is complete, this queues a write that gives its tail the new
         // epoch.
-        self.open_own_tail_if_proven();
+        self.open_own_tail_if_validated();
     }
 
     /// Begins a leader epoch. The tail stays uncommitted: an earlier leader may have sent it to this replica
@@ -285,10 +285,11 @@ impl Replication {
             leader_epoch = info.leader_epoch,
             commit = self.commit.0,
             end = self.end().0,
-            is_proven = self.is_proven(),
+            is_validated = self.is_validated(),
             "became leader"
         );
-        self.leader = Some(Leader::new(self.partition, self.own, self.is_on_disk(), self.is_proven(), now));
+        self.leader =
+            Some(Leader::new(self.partition, self.own, self.is_on_disk(), self.is_validated(), now));
     }
 
     /// Drops the state of a leader, if this replica leads. Its tail stays until another leader replaces it.

@@ -1,8 +1,8 @@
 //! The part of [`Replication`] that only a replica on disk has: its writes, its restart, and its deletion.
 //!
 //! While a node is down, its disk may go back to an earlier state, such as a snapshot of the volume. After a
-//! start, a replica is therefore *unproven* until it has applied the OPEN of a leader, has compared its log
-//! with others as leader, or turns out to have been closed in order.
+//! start, a replica is therefore *unvalidated* until it has applied the OPEN of a leader, has compared its
+//! log with others as leader, or turns out to have been closed in order.
 //!
 //! The rules D1 to D22 are in `docs/internals/storage.md`.
 //!
@@ -91,12 +91,13 @@ impl Replication {
 
     /// False for a replica on disk that no leader has confirmed since this process started.
     #[must_use]
-    pub fn is_proven(&self) -> bool {
-        self.disk.as_ref().is_none_or(|disk| disk.is_proven)
+    pub fn is_validated(&self) -> bool {
+        self.disk.as_ref().is_none_or(|disk| disk.is_validated)
     }
 
-    /// Makes the replica proven if the process that has closed it in order was the `predecessor`, this node's
-    /// last member before this one. No process has acknowledged anything since, so the log is complete (D18).
+    /// Makes the replica validated if the process that has closed it in order was the `predecessor`, this
+    /// node's last member before this one. No process has acknowledged anything since, so the log is complete
+    /// (D18).
     pub(crate) fn trust_orderly_close(&mut self, predecessor: Option<Incarnation>) {
         let end = self.end();
         let Some(disk) = &mut self.disk else { return };
@@ -111,16 +112,16 @@ impl Replication {
                 predecessor = predecessor.0,
                 "not trusting a replica that an earlier process has closed"
             );
-        } else if !disk.is_proven {
+        } else if !disk.is_validated {
             debug!(partition = %self.partition, end = end.0, "trusting a replica that was closed in order");
-            // This leaves the log as it is, and tells the store that it is proven.
+            // This leaves the log as it is, and tells the store that it is validated.
             disk.queue(Change::Open { epoch: disk.tail_epoch, after: end, entries: Vec::new() });
         }
     }
 
     /// Discards a log that a salvage has rebuilt from a damaged file, because it may lack heads and last
     /// values. The replica copies everything again once a leader sends it messages. An ASK is not enough,
-    /// because it may come from a leader that is still unproven.
+    /// because it may come from a leader that is still unvalidated.
     pub(crate) fn discard_if_rebuilt(&mut self) {
         if let Some(disk) = &mut self.disk
             && disk.is_rebuilt
@@ -144,7 +145,8 @@ impl Replication {
     /// Commits the tail up to an entry that another replica of this generation has committed, if the tail has
     /// that entry. Returns whether it has.
     ///
-    /// That is safe for an unproven replica too (D10), because two logs with the same entry agree up to it.
+    /// That is safe for an unvalidated replica too (D10), because two logs with the same entry agree up to
+    /// it.
     pub fn commit_up_to(&mut self, committed: EntryId) -> bool {
         let offset = committed.offset();
         let has_entry = self.tail_entry(offset).is_some_and(|entry| EntryId::new(offset, entry) == committed);
@@ -188,9 +190,9 @@ impl Replication {
 
     /// Lets a new leader begin as soon as it knows that its log is complete. It stores an OPEN without
     /// entries, so that its tail has the same epoch as those of its followers when logs are compared (D9).
-    pub(crate) fn open_own_tail_if_proven(&mut self) {
+    pub(crate) fn open_own_tail_if_validated(&mut self) {
         if let Some(leader) = &mut self.leader
-            && leader.begin_if_proven()
+            && leader.begin_if_validated()
         {
             let epoch = leader.epoch();
             self.queue_for_store(Change::Open { epoch, after: self.end(), entries: Vec::new() });
@@ -491,7 +493,7 @@ mod tests {
                 ReplicaMessage::Ask { generation, leader_epoch: 1, ancestors: Default::default() },
                 NOW,
             );
-            assert_eq!(replica.end(), Offset(9), "an unproven leader may have asked");
+            assert_eq!(replica.end(), Offset(9), "an unvalidated leader may have asked");
             let open =
                 ReplicaMessage::Open { generation, leader_epoch: 1, commit: Offset(9), entries: Vec::new() };
             replica.handle(LEADER, open, NOW);

@@ -250,7 +250,7 @@ pub struct SlowReplicas {
 
 impl SlowReplicas {
     /// Adds a sample of a replica. If that begins or extends its probation, the verdict is queued for
-    /// [`SlowReplicas::poll_news`]. An unknown replica is only added with a sample that was answered.
+    /// [`SlowReplicas::poll_event`]. An unknown replica is only added with a sample that was answered.
     fn record(&mut self, replica: Replica, sample: &Sample, now: Time) {
         if let Some(pace) = self.paces.get_mut(&replica) {
             if let Some(slow_until) = pace.record(sample, now) {
@@ -273,12 +273,12 @@ impl SlowReplicas {
     }
 
     #[must_use]
-    pub fn has_news(&self) -> bool {
+    pub fn has_event(&self) -> bool {
         !self.news.is_empty()
     }
 
     /// Returns a replica that has become slow or stays slow for longer, and until when.
-    pub fn poll_news(&mut self) -> Option<(Replica, Time)> {
+    pub fn poll_event(&mut self) -> Option<(Replica, Time)> {
         self.news.pop_first()
     }
 }

@@ -86,14 +86,14 @@ impl Replication {
     /// Whether the home shard may copy the committed state of this parent now.
     ///
     /// A process outside of the in-sync set must not touch the children, because a seal may count on those
-    /// that an earlier process of this node has left on the disk. A log that is not proven may yet be
+    /// that an earlier process of this node has left on the disk. A log that is not validated may yet be
     /// discarded.
     #[must_use]
     pub fn may_copy(&self) -> bool {
         self.parent.as_ref().is_some_and(|parent| {
             parent.in_sync.contains(&self.own)
                 && parent.generation == self.generation
-                && self.is_proven()
+                && self.is_validated()
                 && !self.has_unpolled_changes()
         })
     }
@@ -186,8 +186,8 @@ impl Replication {
     pub fn begin_as_child(&mut self, generation: Generation) {
         self.generation = generation;
         self.discard_log("a child is copied from the beginning");
-        // This process writes the whole log, so the disk cannot have gone back. As a proven replica, it can
-        // lead at the switch without first comparing its log with the others (D8).
+        // This process writes the whole log, so the disk cannot have gone back. As a validated replica, it
+        // can lead at the switch without first comparing its log with the others (D8).
         self.queue_for_store(Change::Open { epoch: 0, after: Offset(0), entries: Vec::new() });
     }
 

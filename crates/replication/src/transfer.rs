@@ -17,9 +17,9 @@ const CHUNK_BYTES_MIN: usize = 4096;
 /// Interval in which the progress of the replica is compared with that of the leader.
 const REVIEW_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The brake ends by itself after this time without a review, because then the replica has stopped making
+/// The throttle ends by itself after this time without a review, because then the replica has stopped making
 /// progress.
-const BRAKE_MAX: Duration = Duration::from_secs(12);
+const THROTTLE_MAX: Duration = Duration::from_secs(12);
 
 /// What the leader does to let the replica catch up.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -31,7 +31,7 @@ pub(crate) enum Mode {
     Unlimited,
     /// The leader also limits its appends to half of their earlier rate.
     Braking { entries_per_second: u64 },
-    /// The replica copies less than half of what is published, so the brake would not help.
+    /// The replica copies less than half of what is published, so the throttle would not help.
     FallingBehind,
 }
 
@@ -144,7 +144,7 @@ impl Transfer {
         let review = self.review.expect("only a review starts the brake");
         let elapsed = now.since(review.at);
         let allowed = entries_per_second.saturating_mul(elapsed.as_millis() as u64) / 1000;
-        (elapsed < BRAKE_MAX).then_some(Offset(review.applied.0 + allowed))
+        (elapsed < THROTTLE_MAX).then_some(Offset(review.applied.0 + allowed))
     }
 }
 

@@ -12,8 +12,8 @@
 //! # Contract
 //!
 //! In each turn, the event loop calls [`Shard::turn_started`], [`Shard::set_quota`] and
-//! [`Shard::advance_sweeps`], reports events ([`Shard::opened`], [`Shard::received`], [`Shard::peer_ended`],
-//! [`Shard::timeout`], [`Shard::closed`], [`Shard::command`]), and ends the input with
+//! [`Shard::advance_client_scans`], reports events ([`Shard::opened`], [`Shard::received`],
+//! [`Shard::peer_ended`], [`Shard::timeout`], [`Shard::closed`], [`Shard::command`]), and ends the input with
 //! [`Shard::commit_publishes`]. It then drains the results: [`Shard::poll_touched`] returns the connections
 //! whose output, deadline or stall may have changed, and [`Shard::poll_command`] the commands for other
 //! threads. Finally, [`Shard::wake`] says when the next turn has to run.
@@ -180,7 +180,7 @@ impl Shard {
     ///
     /// `output_capacity` is the number of connections to which this work, and broadcasts, may give output in
     /// this turn. It keeps the queues of the event loop short.
-    pub fn advance_sweeps(&mut self, output_capacity: usize) {
+    pub fn advance_client_scans(&mut self, output_capacity: usize) {
         self.turn.output_capacity = output_capacity;
         self.broker().check_revocations();
         // This closes connections of the largest user while smaller users need what they hold.
@@ -244,8 +244,8 @@ impl Shard {
         }
     }
 
-    /// Runs the owners that work without input from a socket, and then the intake. This comes before the
-    /// commits, so that what they publish can be committed in the same turn.
+    /// Runs the owners that work without input from a socket, and then the publish queue. This comes before
+    /// the commits, so that what they publish can be committed in the same turn.
     fn advance_publishers(&mut self, now: Time) {
         self.internal().receive(now);
         self.services().advance(now);
@@ -256,10 +256,10 @@ impl Shard {
         self.api().advance(now);
         self.api.send_results(&mut self.outbox);
         self.partitions().reroute(now).into_iter().for_each(|reply| self.clients().handle_reply(reply));
-        // The intake has the expensive publishes that wait for their user's turn. It gets as much work as one
-        // connection, and returns only refusals.
+        // The publish queue has the expensive publishes that wait for their user's turn. It gets as much work
+        // as one connection, and returns only refusals.
         let work_max = self.turn.end_of_share();
-        while let Some(reply) = self.partitions().poll_intake(work_max, now) {
+        while let Some(reply) = self.partitions().poll_publish_queue(work_max, now) {
             self.clients().handle_reply(reply);
         }
     }
@@ -443,7 +443,7 @@ impl Shard {
             clients.wake(turn),
             subscriptions.wake(turn),
             services.wake(turn),
-            services.wake_for_census(logs, subscriptions, turn),
+            services.wake_for_backlog_scan(logs, subscriptions, turn),
             mqtt.wake(partitions.has_displaced(), turn),
             internal.wake(clients, services, &turn.config),
             api.wake(),
@@ -536,7 +536,7 @@ impl Shard {
             charged: self.clients.ledger.bytes()
                 + self.logs.topic_bytes()
                 + self.logs.unbudgeted_bytes()
-                + self.services.census_bytes()
+                + self.services.backlog_scan_bytes()
                 + stored,
             in_transit: self.partitions.publish_bytes()
                 + self.partitions.read_chunk_bytes()
@@ -571,7 +571,7 @@ impl Shard {
     }
 
     /// Replaces its equal parts of those budgets. A limit must not be lowered below what is used.
-    /// What it could still borrow matters for its metrics, and for the end of an overdraft.
+    /// What it could still borrow matters for its metrics, and for the end of a temporary limit.
     pub fn set_stored_bytes_max(&mut self, limits: StoredBytes, borrowable: StoredBytes) {
         self.logs.set_budgets(limits, borrowable);
     }

@@ -99,7 +99,7 @@ pub struct Cursor {
     /// The [version](ClassSet::version) of the classes in the manifest.
     pub classes_version: u32,
     /// The backup has the messages up to here. It moves while last values are read, because none of those may
-    /// be after it, and if a sweep may have run since.
+    /// be after it, and if a compaction may have run since.
     pub end: Offset,
     pub section: Section,
 }

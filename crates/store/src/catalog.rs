@@ -7,7 +7,7 @@
 
 use crate::error::StorageError;
 use crate::journal::{Mark, Ring};
-use crate::message_store::StoredHorizon;
+use crate::message_store::StoredRetentionClock;
 use crate::replica::{FileUse, HeadBlockId, Summary};
 use crate::tables::{self, BLOCKS, Document, Key};
 use multibeam_model::class::{ClassSet, PartitionId};
@@ -55,7 +55,8 @@ pub(crate) struct Catalog {
     /// The id that the cluster knows the store by. It is replaced when the volume is restored from a
     /// snapshot.
     pub(crate) store_id: u64,
-    /// The last process that has closed the store in order with proven replicas, and their partitions (D18).
+    /// The last process that has closed the store in order with validated replicas, and their partitions
+    /// (D18).
     pub(crate) closed: Option<(Incarnation, BTreeSet<PartitionId>)>,
     /// The cluster that the messages are from; 0 before the first one.
     pub(crate) origin: u64,
@@ -64,7 +65,7 @@ pub(crate) struct Catalog {
     /// The highest number that a replica has had. Each generation of a partition gets a new one.
     pub(crate) last_number: u64,
     /// The time at which ages are measured.
-    pub(crate) horizon: StoredHorizon,
+    pub(crate) retention_clock: StoredRetentionClock,
     pub(crate) replicas: BTreeMap<u64, Listed>,
     /// The numbers of former replicas whose blocks are still to be removed.
     pub(crate) garbage: Vec<u64>,

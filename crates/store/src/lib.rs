@@ -6,7 +6,7 @@
 //! flushed, compacted and repaired, and when a disk is full.
 //!
 //! ```text
-//!  write ──► journal ── sync ──► memory ── flush ──► messages ◄── sweeps, checkpoints, repairs
+//!  write ──► journal ── sync ──► memory ── flush ──► messages ◄── compactions, checkpoints, repairs
 //!                                  └───────► read ◄──────┘
 //! ```
 //!

@@ -13,9 +13,9 @@ mod estimate;
 mod export;
 mod flush;
 mod heads;
-mod horizon;
 mod maintenance;
 mod open;
+mod retention_clock;
 mod salvage;
 mod source;
 mod space;
@@ -23,8 +23,8 @@ mod state;
 mod write;
 
 pub use export::ExportError;
-pub(crate) use horizon::StoredHorizon;
 pub use open::Entropy;
+pub(crate) use retention_clock::StoredRetentionClock;
 pub use salvage::{LostRange, Salvage, salvage};
 pub use state::StoreMetrics;
 pub use write::Written;
@@ -135,8 +135,9 @@ impl MessageStore {
         };
         source.uses_cache = matches!(read.kind, ReadKind::Page(_));
         // Ages are measured by the wall clock, but only as far as the store believes it.
-        let horizon_ms = lock(&self.state).horizon.at(read.context.clock.now, read.context.clock.wall_ms);
-        match replica::read(&mut source, read, horizon_ms) {
+        let retention_clock_ms =
+            lock(&self.state).retention_clock.at(read.context.clock.now, read.context.clock.wall_ms);
+        match replica::read(&mut source, read, retention_clock_ms) {
             Ok(result) => Ok(result),
             // The status now lists the block, so that its shard asks other replicas for it.
             Err(Unreadable::NeedsRepair(damage)) => self.answer_damaged_read(damage, read),
@@ -250,7 +251,7 @@ impl MessageStore {
         state.next_space_check = now + SPACE_INTERVAL;
         state.checked_bytes = state.metrics.written_bytes;
         // While publishes are refused there is no write, so only the maintenance can notice that the volume
-        // has space again. A crowded store must not wait long for its sweeps either.
+        // has space again. A crowded store must not wait long for its compactions either.
         if state.status.space > Space::Enough || state.status.is_crowded {
             state.next_maintenance = state.next_maintenance.min(state.next_space_check);
         }

@@ -28,7 +28,7 @@
 //! | `matches` | keeps what pages need to know of the many topics of a filter |
 //! | `copies` | reads messages for other replicas |
 //! | `repair` | replaces a damaged block by the messages of another replica |
-//! | `sweep` | removes the records that are no longer retained |
+//! | `compaction` | removes the records that are no longer retained |
 //! | `moved` | hides and drops the topics that a split has moved to children |
 //! | `expiry` | estimates how many records have outlived their time to live |
 //! | `pace` | chooses the size and the moment of flushes |
@@ -41,6 +41,7 @@
 mod aging;
 mod archive;
 mod block;
+mod compaction;
 mod copies;
 mod deferral;
 mod estimate;
@@ -56,17 +57,17 @@ mod reader;
 mod repair;
 mod rule;
 mod salvage;
+mod seek_index;
 mod shortening;
 mod stored_log;
 mod summary;
-mod sweep;
 #[cfg(test)]
 mod tests;
 mod times;
-mod waypoints;
 
 pub use archive::{FetchedHeads, HeadBlock, HeadBlockId, MissingHeads, archive_heads};
 pub use block::Block;
+pub use compaction::{CompactionLimits, Rewrite, compact};
 pub use deferral::Deferral;
 pub use estimate::HeadScan;
 pub use headroom::Headroom;
@@ -77,4 +78,3 @@ pub use salvage::SalvagedLog;
 pub use shortening::{FileUse, Fill, plan_shortening};
 pub use stored_log::{Flush, StoredLog};
 pub use summary::Summary;
-pub use sweep::{Rewrite, SweepLimits, sweep};

@@ -1,14 +1,14 @@
 //! Settings of the message store.
 
-use crate::replica::SweepLimits;
+use crate::replica::CompactionLimits;
 use std::time::Duration;
 
 /// Writes wait while the journal has this many times the bytes at which it is flushed.
 pub(crate) const BACKLOG_JOURNALS_MAX: usize = 2;
 
-/// A step of sweeps may read this many times as much as its flush writes. A complete sweep reads two bytes
-/// for each one that it frees, so sweeps gain on any load.
-pub(crate) const SWEPT_PER_FLUSHED: usize = 4;
+/// A step of compactions may read this many times as much as its flush writes. A complete compaction reads
+/// two bytes for each one that it frees, so compactions gain on any load.
+pub(crate) const COMPACTED_PER_FLUSHED: usize = 4;
 
 /// Sizes and times of the message store. The simulator uses very small ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,7 +23,7 @@ pub struct StoreSettings {
     /// The journal is flushed at the latest when its batches have this many bytes. Writes wait at twice as
     /// much, which is also the size of its file.
     pub journal_bytes: usize,
-    /// Interval at which deferred changes are synced, a smaller journal is flushed, and sweeps are
+    /// Interval at which deferred changes are synced, a smaller journal is flushed, and compactions are
     /// considered.
     pub flush_interval: Duration,
     /// The summaries of a replica are merged once the later ones are larger than the first, and than this
@@ -33,7 +33,7 @@ pub struct StoreSettings {
     pub numbers_max: usize,
     /// They keep idempotency keys for at least this long, however many there are.
     pub idempotency_window: Duration,
-    pub sweeps: SweepLimits,
+    pub compactions: CompactionLimits,
     /// Whether messages that nobody waits to have acknowledged are answered before their sync. That is only
     /// safe without other replicas (S1).
     pub defers_syncs: bool,
@@ -46,12 +46,13 @@ impl StoreSettings {
     }
 
     /// The most memory that the store takes, apart from the heads of its topics. Unflushed messages are held
-    /// as blocks, a flush copies them into pages, and a step of sweeps keeps up to half of what it may read.
+    /// as blocks, a flush copies them into pages, and a step of compactions keeps up to half of what it may
+    /// read.
     #[must_use]
     pub const fn memory_bytes(&self) -> usize {
         self.cache_bytes
             + self.cached_block_bytes()
-            + (2 + SWEPT_PER_FLUSHED / 2) * BACKLOG_JOURNALS_MAX * self.journal_bytes
+            + (2 + COMPACTED_PER_FLUSHED / 2) * BACKLOG_JOURNALS_MAX * self.journal_bytes
     }
 
     /// Lowers the sizes so that [`StoreSettings::memory_bytes`] is at most `bytes_max`.
@@ -61,7 +62,7 @@ impl StoreSettings {
         let scaled = |bytes: usize| bytes.min(bytes / 1024 * (bytes_max / (default.memory_bytes() / 1024)));
         self.cache_bytes = scaled(default.cache_bytes);
         self.journal_bytes = scaled(default.journal_bytes);
-        self.sweeps.step_bytes = scaled(default.sweeps.step_bytes);
+        self.compactions.step_bytes = scaled(default.compactions.step_bytes);
     }
 }
 
@@ -79,7 +80,7 @@ impl Default for StoreSettings {
             numbers_max: 1 << 21,
             idempotency_window: Duration::from_mins(2),
             defers_syncs: false,
-            sweeps: SweepLimits {
+            compactions: CompactionLimits {
                 // With its key and its checksum, a block fits into a page of 4 KiB.
                 block_bytes: 4000,
                 step_bytes: 16 << 20,

@@ -33,7 +33,7 @@ impl Node {
 #[test]
 fn backup_ends_with_a_value_and_a_message_of_each_topic_although_publishers_outrun_it() {
     let mut node = Node::new(Retention { messages: 1, ..KEEP_ALL });
-    node.settings.sweeps.step_bytes = 64 << 20;
+    node.settings.compactions.step_bytes = 64 << 20;
     node.start().unwrap();
     node.replace_all();
     let mut chunks = Vec::new();
@@ -54,9 +54,9 @@ fn backup_ends_with_a_value_and_a_message_of_each_topic_although_publishers_outr
 }
 
 #[test]
-fn backup_that_has_stalled_beyond_the_pause_of_sweeps_gets_the_newer_messages() {
+fn backup_that_has_stalled_beyond_the_pause_of_compactions_gets_the_newer_messages() {
     let mut node = Node::new(Retention { messages: 1, ..KEEP_ALL });
-    node.settings.sweeps.step_bytes = 64 << 20;
+    node.settings.compactions.step_bytes = 64 << 20;
     node.start().unwrap();
     node.replace_all();
     let mut cursor = node.first_page();

@@ -59,7 +59,7 @@ fn message_from_a_clock_that_was_ahead_goes_with_later_ones() {
 }
 
 #[test]
-fn sweeps_keep_up_with_flushes_that_exceed_a_step() {
+fn compactions_keep_up_with_flushes_that_exceed_a_step() {
     let mut node = Node::new(Retention { messages: 1, ..KEEP_ALL });
     for _ in 0..30 {
         for _ in 0..40 {

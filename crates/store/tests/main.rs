@@ -20,7 +20,7 @@ use multibeam_model::replica_message::{Retained, SnapshotChunk};
 use multibeam_model::store::{Change, Context, Damage, Read, ReadKind, ReadResult, Restored, Space, Write};
 use multibeam_model::trim::{Limits, Trim};
 use multibeam_random::Random;
-use multibeam_store::replica::SweepLimits;
+use multibeam_store::replica::CompactionLimits;
 use multibeam_store::{Disk, Entropy, MemoryDisk, MessageStore, StorageError, StoreSettings, stored_blocks};
 use multibeam_wire::link::{Incarnation, StoreId};
 use multibeam_wire::{Generation, Headers, Offset};
@@ -59,17 +59,17 @@ struct Node {
 
 impl Node {
     fn new(retention: Retention) -> Self {
-        let sweeps = SweepLimits {
+        let compactions = CompactionLimits {
             block_bytes: 300,
             step_bytes: 5_000,
             displaced_bytes_min: 300,
-            ..StoreSettings::default().sweeps
+            ..StoreSettings::default().compactions
         };
         let settings = StoreSettings {
             cache_bytes: 0,
             journal_bytes: 2_000,
             summary_bytes_min: 500,
-            sweeps,
+            compactions,
             ..StoreSettings::default()
         };
         let mut node = Self {
@@ -588,7 +588,7 @@ fn purge_removes_earlier_messages_and_frees_their_space() {
     assert_eq!(node.messages().unwrap(), Some(vec![(101, Vec::new())]));
     node.write(Vec::new()).unwrap();
     node.settle();
-    (0..2).for_each(|_| node.wait(node.settings.sweeps.purge_interval / 2).unwrap());
+    (0..2).for_each(|_| node.wait(node.settings.compactions.purge_interval / 2).unwrap());
     node.settle();
     assert!(node.store().metrics().message_bytes < 100, "{:?}", node.store().metrics());
 }
@@ -611,7 +611,7 @@ fn user_that_has_filled_the_disk_is_refused_until_its_messages_are_gone() {
 }
 
 #[test]
-fn sweeps_free_the_space_of_displaced_and_old_messages() {
+fn compactions_free_the_space_of_displaced_and_old_messages() {
     let mut node = Node::new(Retention { messages: 2, age: Some(Duration::from_secs(3600)), ..KEEP_ALL });
     node.run(1000, 5).unwrap();
     node.settle();
@@ -624,7 +624,7 @@ fn sweeps_free_the_space_of_displaced_and_old_messages() {
 }
 
 #[test]
-fn sweep_keeps_a_message_whose_successor_is_not_committed() {
+fn compaction_keeps_a_message_whose_successor_is_not_committed() {
     let mut node = Node::new(Retention { messages: 1, ..KEEP_ALL });
     node.run(100, 1).unwrap();
     node.write(vec![Change::Append(vec![node.entry("topic.0")])]).unwrap();
@@ -699,7 +699,7 @@ fn deleted_replica_leaves_no_blocks() {
 
 /// D18: otherwise a disk that went back would be trusted after one start and one orderly stop.
 #[test]
-fn close_vouches_only_for_replicas_that_its_process_has_proven() {
+fn close_vouches_only_for_replicas_that_its_process_has_validated() {
     let mut node = Node::new(KEEP_ALL);
     node.publish("a").unwrap();
     node.store().close(Incarnation(1)).unwrap();

@@ -12,6 +12,7 @@
 #![forbid(unsafe_code)]
 
 mod access_list;
+mod auth_methods;
 mod certificates;
 mod claims;
 mod key;
@@ -19,13 +20,13 @@ mod key_scope;
 mod known_clients;
 mod passwords;
 mod policy;
-mod proofs;
 mod revocations;
 mod rights;
 mod signing;
 mod users;
 
 pub use access_list::AccessList;
+pub use auth_methods::{AuthMethod, AuthMethods};
 pub use certificates::{CertificateChain, CertificateTrust};
 pub use claims::{Audience, Claims, INFO_BYTES_MAX, Limits, SUBJECT_BYTES_MAX, subject_of};
 pub use key::{Key, KeyError, KeyId};
@@ -33,7 +34,6 @@ pub use key_scope::{KeyScope, ScopeError};
 pub use known_clients::KnownClients;
 pub use passwords::{LineError, PasswordVersion, Passwords};
 pub use policy::{Authorization, DeferredRight, KEYS_MAX, Policy, Token, TokenError, UserLogin};
-pub use proofs::{Proof, Proofs};
 pub use revocations::{
     MERGED_BYTES_MAX, REVOCATIONS_BYTES, Revocation, RevocationLimit, Revocations, Revoker, subject_id,
 };

@@ -10,10 +10,10 @@ pub use basis::UserLogin;
 pub use deferred::DeferredRight;
 
 use crate::access_list::Verdict;
+use crate::auth_methods::AuthMethod;
 use crate::certificates::CertificateTrust;
 use crate::claims::{Claims, INFO_BYTES_MAX, Limits, SUBJECT_BYTES_MAX};
 use crate::key::{ALGORITHMS, Algorithm, Key};
-use crate::proofs::Proof;
 use crate::revocations::Revocations;
 use crate::rights::{Action, Filters, Manage, Rights};
 use crate::users::Users;
@@ -135,7 +135,7 @@ pub enum TokenError {
     #[error("the user name {0:?} or its password is wrong")]
     PasswordDenied(SmolStr),
     #[error("this listener requires {0}; see the setting 'require' of the node")]
-    ProofMissing(Proof),
+    AuthMethodMissing(AuthMethod),
     #[error("the user {0:?} was removed, or its password was changed")]
     LoginEnded(SmolStr),
     #[error("the certificate that {0:?} has presented was revoked, or its authority is no longer trusted")]
@@ -161,7 +161,7 @@ impl TokenError {
     #[must_use]
     pub const fn close_code(&self) -> CloseCode {
         match self {
-            Self::Missing | Self::ProofMissing(_) => CloseCode::TokenMissing,
+            Self::Missing | Self::AuthMethodMissing(_) => CloseCode::TokenMissing,
             Self::Invalid(_)
             | Self::UnknownKey(_)
             | Self::NoCommonName
@@ -190,7 +190,7 @@ impl TokenError {
             | Self::NoCommonName
             | Self::CookieDenied
             | Self::PasswordDenied(_)
-            | Self::ProofMissing(_)
+            | Self::AuthMethodMissing(_)
             | Self::Unchecked(_)
             | Self::KeyAwaited(_)
             | Self::NotReady => ErrorCode::TokenInvalid,

@@ -43,7 +43,7 @@ pub(super) struct ConfigFile {
     /// Topic classes, which take precedence over the built-in ones.
     class: Vec<ClassTable>,
     listener: Vec<super::Listener>,
-    require: multibeam_token::Proofs,
+    require: multibeam_token::AuthMethods,
 }
 
 pub(super) fn address<'de, D: Deserializer<'de>>(deserializer: D) -> Result<SocketAddr, D::Error> {

@@ -84,7 +84,7 @@ pub fn keys() -> Vec<Key> {
     let mut keys = vec![
         key("listen", Text, BOUND, |config| config.listen),
         key("listener", Toml, BOUND, |config| config.listeners.clone()),
-        key("require", List, LISTENER, |config| config.limits.required_proofs.main()),
+        key("require", List, LISTENER, |config| config.limits.required_auth_methods.main()),
         key("admin", Text, BOUND, |config| config.admin),
         key("api", Text, BOUND, |config| config.api),
         key("shards", Toml, RINGS, |config| config.shards),

@@ -4,7 +4,7 @@
 use super::file::address;
 use super::layers::Source;
 use super::{ConfigError, NodeConfig};
-use multibeam_token::{Proof, Proofs, Rights};
+use multibeam_token::{AuthMethod, AuthMethods, Rights};
 use multibeam_transport::ByListener;
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
@@ -21,7 +21,7 @@ pub struct Listener {
     /// Whether connections without TLS are refused. `None` for the setting `tls.required`.
     pub tls: Option<bool>,
     /// The credentials without which a client is refused. `None` for the top-level setting `require`.
-    pub require: Option<Proofs>,
+    pub require: Option<AuthMethods>,
 }
 
 /// The settings in force for `listen` or for a further listener.
@@ -29,14 +29,14 @@ pub struct Listener {
 pub(crate) struct ListenerRules {
     pub(crate) address: SocketAddr,
     pub(crate) requires_tls: bool,
-    pub(crate) required: Proofs,
+    pub(crate) required: AuthMethods,
 }
 
 /// Checks the listeners against the sections `[tls]` and `[auth]`, and sets them. `required` is their
 /// default.
 pub(super) fn apply(
     listeners: Vec<Listener>,
-    required: Proofs,
+    required: AuthMethods,
     source: Source<'_>,
     config: &mut NodeConfig,
 ) -> Result<(), ConfigError> {
@@ -61,22 +61,22 @@ pub(super) fn apply(
         }
     }
     config.listeners = listeners;
-    config.limits.required_proofs = ByListener::new(required, []);
-    config.limits.required_proofs = config.by_listener(|listener| listener.required);
-    check_proofs(source, config)
+    config.limits.required_auth_methods = ByListener::new(required, []);
+    config.limits.required_auth_methods = config.by_listener(|listener| listener.required);
+    check_auth_methods(source, config)
 }
 
 /// Refuses a requirement that no client could meet, and an access list that any client could avoid.
-fn check_proofs(source: Source<'_>, config: &NodeConfig) -> Result<(), ConfigError> {
+fn check_auth_methods(source: Source<'_>, config: &NodeConfig) -> Result<(), ConfigError> {
     let auth = &config.auth;
     for ListenerRules { address, required, .. } in config.listener_rules() {
-        let problem = if required.has(Proof::Password) && required.has(Proof::Token) {
+        let problem = if required.has(AuthMethod::Password) && required.has(AuthMethod::Token) {
             "a password and a token, but a client can send only one of them; remove one"
-        } else if required.has(Proof::Certificate) && !auth.policy.accepts_certificates {
+        } else if required.has(AuthMethod::Certificate) && !auth.policy.accepts_certificates {
             "a certificate; set tls.client_ca"
-        } else if required.has(Proof::Password) && !auth.takes_passwords() {
+        } else if required.has(AuthMethod::Password) && !auth.takes_passwords() {
             "a password; set auth.password_file or auth.url"
-        } else if required.has(Proof::Token) && !auth.has_keys() {
+        } else if required.has(AuthMethod::Token) && !auth.has_keys() {
             "a token; set auth.keys"
         } else {
             continue;
@@ -101,7 +101,7 @@ impl NodeConfig {
         ListenerRules {
             address: self.listen,
             requires_tls: self.tls.as_ref().is_some_and(|tls| tls.is_required),
-            required: self.limits.required_proofs.main(),
+            required: self.limits.required_auth_methods.main(),
         }
     }
 

@@ -1,7 +1,7 @@
 //! Budgets and limits of an event loop.
 
 use super::Network;
-use multibeam_token::Proofs;
+use multibeam_token::AuthMethods;
 use multibeam_transport::ByListener;
 use std::time::Duration;
 
@@ -31,7 +31,7 @@ pub struct LoopLimits {
     /// Load balancers. Their connections begin with a PROXY header.
     pub trusted_proxies: Vec<Network>,
     /// The credentials without which a client is refused.
-    pub required_proofs: ByListener<Proofs>,
+    pub required_auth_methods: ByListener<AuthMethods>,
     /// Bytes read and discarded after BYE.
     pub linger_bytes_max: usize,
     /// A shard without sockets frees memory once this many of its connections or topics are gone, or all of
@@ -65,7 +65,7 @@ impl Default for LoopLimits {
             // Handling this many takes about a second, which is well within the time for a HELLO.
             handshakes_max: 4096,
             trusted_proxies: Vec::new(),
-            required_proofs: ByListener::default(),
+            required_auth_methods: ByListener::default(),
             linger_bytes_max: 64 * 1024,
             peak_items_min: 1024,
             linger: Duration::from_secs(1),

@@ -53,7 +53,7 @@ pub enum ReloadError {
     )]
     PublicWithoutKeys,
     #[error("the proofs that listeners require can change only with a restart; restart the node")]
-    ProofsChanged,
+    AuthMethodsChanged,
     #[error("tls.client_ca can be added or removed only with a restart; restart the node")]
     ClientCaChanged,
     /// The new rights of anonymous callers are not safe on the addresses that the node keeps.
@@ -83,8 +83,8 @@ impl NodeConfig {
             return Err(ReloadError::PublicWithoutKeys);
         }
         // The new rights may be safe only with the new requirements.
-        if new.limits.required_proofs != self.limits.required_proofs {
-            return Err(ReloadError::ProofsChanged);
+        if new.limits.required_auth_methods != self.limits.required_auth_methods {
+            return Err(ReloadError::AuthMethodsChanged);
         }
         if new.auth.policy.accepts_certificates != self.auth.policy.accepts_certificates {
             return Err(ReloadError::ClientCaChanged);

@@ -3,7 +3,7 @@
 use super::auth::read_keys;
 use super::listeners::ListenerRules;
 use super::{CertificateSource, NodeConfig};
-use multibeam_token::{Key, Manage, Proof};
+use multibeam_token::{AuthMethod, Key, Manage};
 use multibeam_wire::mqtt::names::NATIVE_SPELLING;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -38,7 +38,7 @@ impl NodeConfig {
         let ListenerRules { address, requires_tls, required } = listener;
         let auth = &self.auth;
         let is_open = self.lets_anybody_publish();
-        let takes_claims = auth.backend.is_some() || (auth.has_keys() && !required.has(Proof::Password));
+        let takes_claims = auth.backend.is_some() || (auth.has_keys() && !required.has(AuthMethod::Password));
         if is_open && required.is_empty() {
             warnings.push(format!(
                 "anybody who can reach {address} may publish to all topics; require tokens with auth.keys, \
@@ -53,7 +53,7 @@ impl NodeConfig {
 
         // A trusted proxy is expected to end TLS, and a certificate can't be presented without it.
         let is_encrypted =
-            requires_tls || required.has(Proof::Certificate) || !self.limits.trusted_proxies.is_empty();
+            requires_tls || required.has(AuthMethod::Certificate) || !self.limits.trusted_proxies.is_empty();
         if !is_encrypted && (auth.has_keys() || auth.takes_passwords()) {
             let secrets = if auth.takes_passwords() { "passwords" } else { "tokens" };
             warnings.push(format!(

@@ -22,7 +22,7 @@ const FIRST_METADATA: &str = "first-metadata";
 /// Fencing votes of this voter.
 pub(super) const FENCES: &str = "fences";
 /// The numbers of durable writes that other nodes have reported.
-pub(super) const WITNESS: &str = "witness";
+pub(super) const WRITE_COUNTERS: &str = "witness";
 /// The highest feature level that this node has used, if that is above 1. Only voters store the metadata,
 /// which also has it.
 pub(super) const USED_LEVEL: &str = "feature-level";

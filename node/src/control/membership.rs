@@ -20,8 +20,8 @@ use crate::control::monitoring::Monitoring;
 use crate::control::proposals::Proposer;
 use crate::control::queries::Queries;
 use crate::control::requests::{self, FenceVotes, SignOff};
+use crate::control::rollback_check::OwnRollbackCheck;
 use crate::control::routes::RouteSender;
-use crate::control::standing::OwnStanding;
 use crate::control::tickets::TicketKeys;
 use crate::peer::links::dial;
 use crate::peer::links::outbox::MetadataToSend;
@@ -63,7 +63,7 @@ pub(super) struct Parts<P: Platform> {
     pub(super) tickets: Rc<TicketKeys<P>>,
     pub(super) proposer: Rc<Proposer<P>>,
     pub(super) fences: Rc<Fences<P>>,
-    pub(super) standing: Rc<OwnStanding<P>>,
+    pub(super) rollback_check: Rc<OwnRollbackCheck<P>>,
     pub(super) balancer: Rc<Balancer<P>>,
     pub(super) queries: Rc<Queries<P>>,
     pub(super) backups: Rc<Backups<P>>,
@@ -197,7 +197,7 @@ impl<P: Platform> Membership<P> {
         }
         // This comes last, because a node that has to restart calls this function again.
         if is_new_epoch {
-            self.parts.standing.handle_metadata(|| self.process_outputs());
+            self.parts.rollback_check.handle_metadata(|| self.process_outputs());
         }
     }
 

@@ -30,7 +30,7 @@ use crate::control::monitoring::Monitoring;
 use crate::control::proposals::Proposer;
 use crate::control::queries::Queries;
 use crate::control::reload::Reloader;
-use crate::control::standing::OwnStanding;
+use crate::control::rollback_check::OwnRollbackCheck;
 use crate::platform::Platform;
 use std::rc::Rc;
 
@@ -42,7 +42,7 @@ pub struct Operator<P: Platform> {
     pub(super) proposer: Rc<Proposer<P>>,
     pub(super) lease: Rc<Lease<P>>,
     pub(super) drain: Rc<Drain<P>>,
-    pub(super) standing: Rc<OwnStanding<P>>,
+    pub(super) rollback_check: Rc<OwnRollbackCheck<P>>,
     pub(super) queries: Rc<Queries<P>>,
     pub(super) membership: Rc<Membership<P>>,
     pub(super) logs: Rc<StoredLogs<P>>,

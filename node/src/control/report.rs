@@ -17,8 +17,8 @@ use crate::control::drain::Drain;
 use crate::control::lease::Lease;
 use crate::control::membership::Membership;
 use crate::control::reload::Reloader;
+use crate::control::rollback_check::OwnRollbackCheck;
 use crate::control::routes::RouteSender;
-use crate::control::standing::OwnStanding;
 use crate::linux::monitor::Monitor;
 use crate::platform::Platform;
 use crate::storage::StorageWatch;
@@ -32,7 +32,7 @@ pub(super) struct Reporter<P: Platform> {
     pub(super) routes: Rc<RouteSender<P>>,
     pub(super) lease: Rc<Lease<P>>,
     pub(super) drain: Rc<Drain<P>>,
-    pub(super) standing: Rc<OwnStanding<P>>,
+    pub(super) rollback_check: Rc<OwnRollbackCheck<P>>,
     pub(super) membership: Rc<Membership<P>>,
     pub(super) class_states: Rc<ClassStates<P>>,
     pub(super) storage: StorageWatch,

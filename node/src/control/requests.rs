@@ -92,7 +92,7 @@ mod tests {
     use crate::monitoring::Recording;
     use multibeam_broker::commands::query::{Query, QueryResult};
     use multibeam_cluster::metadata::Op;
-    use multibeam_cluster::{FenceRequest, LinkReport, Witness};
+    use multibeam_cluster::{FenceRequest, LinkReport, WriteCounters};
     use multibeam_fixtures::check_samples;
     use multibeam_model::store::LogExtents;
     use std::fmt::Debug;
@@ -122,6 +122,6 @@ mod tests {
         check::<multibeam_store::backup::Cursor>("request", BACKUP_PAGE);
         check::<Vec<multibeam_model::class::Class>>("request", ESTIMATE);
         check::<multibeam_model::class::NodeEstimate>("response", ESTIMATE);
-        check_samples::<Witness>("stored-witness");
+        check_samples::<WriteCounters>("stored-witness");
     }
 }

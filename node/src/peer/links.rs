@@ -18,7 +18,7 @@ use super::link_tls::{self, LinkTls};
 use crate::config::ClusterSettings;
 use crate::platform::Platform;
 use connection::Established;
-use multibeam_cluster::{Agent, Witness};
+use multibeam_cluster::{Agent, WriteCounters};
 use multibeam_consensus::{StoreError, Unreachable};
 use multibeam_model::Time;
 use multibeam_wire::link::{ClusterId, DiskId, Identity, LinkPayload, LinkPurpose, LinkWelcome, NodeId};
@@ -76,7 +76,7 @@ pub(crate) trait ControlPlane: Clone + 'static {
     fn disk_writes(&self) -> u64;
 
     /// The numbers of durable writes that other nodes have reported.
-    fn witness(&self) -> &RefCell<Witness>;
+    fn write_counters(&self) -> &RefCell<WriteCounters>;
 
     /// Acts on the LINK_WELCOME of the node at `address`. Returns whether the connection may continue. If the
     /// peer knows that this node's disk or incarnation is out of date, or that the cluster was recovered,

@@ -1,7 +1,7 @@
 //! Event loop of one shard. It runs unchanged on every kernel.
 //!
 //! ```text
-//!  turn(now)     disarm ─► sweeps ─► events ─► commands ─► accept ─► read ─► timers
+//!  turn(now)     disarm ─► client scans ─► events ─► commands ─► accept ─► read ─► timers
 //!  release(now)  commit publishes ─► send commands ─► stage and send output ─► close
 //!                ─► send commands ─► arm ─► Next
 //! ```
@@ -279,7 +279,7 @@ impl<K: Kernel> Loop<K> {
         }
         // A *sweep* is work that concerns many clients, such as a revocation or a redirect. It may only give
         // output to so many connections in one turn.
-        self.shard.advance_sweeps(self.writers.capacity(&self.limits));
+        self.shard.advance_client_scans(self.writers.capacity(&self.limits));
         self.take_events();
         self.take_commands(now);
         // This follows the commands, so that a turn that takes `SettingsChanged` also sees the change.

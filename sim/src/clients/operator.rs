@@ -1,8 +1,8 @@
 //! The operator: uses the admin servers in ordinary plans, while the faults happen.
 //!
-//! Each [`Duty`] is a task with its own oracle. While there are faults, a request may fail with a status that
-//! asks for a retry, but what it confirms has to be true. After the faults, each duty has to succeed at every
-//! node, and the plan's recovery waits for that.
+//! Each [`OperatorTask`] is a task with its own oracle. While there are faults, a request may fail with a
+//! status that asks for a retry, but what it confirms has to be true. After the faults, each operator task
+//! has to succeed at every node, and the plan's recovery waits for that.
 
 mod backups;
 mod console;
@@ -24,9 +24,9 @@ use crate::clients::Awaited;
 use crate::clients::Shared;
 use crate::clients::workload::http::{next_chunk, place, send};
 use crate::history::Period;
-use crate::oracles::Excuse;
+use crate::oracles::Anomaly;
 use crate::plan::tokens::{sign, wall_ms};
-use crate::plan::{ADMIN_PORT, Duty};
+use crate::plan::{ADMIN_PORT, OperatorTask};
 use crate::platform::Phase;
 use hyper::Request;
 use hyper::http::request::Builder;
@@ -51,26 +51,26 @@ const ANSWER_MAX: Duration = Duration::from_secs(12);
 /// A partition, as its number, and a position in it.
 type Place = (u32, Position);
 
-/// Runs the duties of the plan.
+/// Runs the operator tasks of the plan.
 pub(crate) async fn run_host(shared: Rc<Shared>) {
     let stage = Stage::new(&shared, "operator");
-    for &duty in &shared.plan.operator {
-        let operator = Operator { stage: Rc::clone(&stage), duty };
+    for &operator_task in &shared.plan.operator {
+        let operator = Operator { stage: Rc::clone(&stage), operator_task };
         operator.set_awaited(Some(Awaited::unfinished()));
         tokio::task::spawn_local(async move {
-            match duty {
-                Duty::Console => console::run(&operator).await,
-                Duty::Notices => notices::run(&operator).await,
-                Duty::Purges => purges::run(&operator).await,
-                Duty::Queries => queries::run(&operator).await,
-                Duty::Backups => backups::run(&operator).await,
-                Duty::Revocations => revocations::run(&operator).await,
-                Duty::Logins => logins::run(&operator).await,
-                Duty::Rates => rates::run(&operator).await,
-                Duty::Reloads => reloads::run(&operator).await,
-                Duty::Users => users::run(&operator).await,
-                Duty::Snapshots => snapshots::run(&operator).await,
-                Duty::Why => why::run(&operator).await,
+            match operator_task {
+                OperatorTask::Console => console::run(&operator).await,
+                OperatorTask::Notices => notices::run(&operator).await,
+                OperatorTask::Purges => purges::run(&operator).await,
+                OperatorTask::Queries => queries::run(&operator).await,
+                OperatorTask::Backups => backups::run(&operator).await,
+                OperatorTask::Revocations => revocations::run(&operator).await,
+                OperatorTask::Logins => logins::run(&operator).await,
+                OperatorTask::Rates => rates::run(&operator).await,
+                OperatorTask::Reloads => reloads::run(&operator).await,
+                OperatorTask::Users => users::run(&operator).await,
+                OperatorTask::Snapshots => snapshots::run(&operator).await,
+                OperatorTask::Why => why::run(&operator).await,
             }
             operator.set_awaited(None);
         });
@@ -78,11 +78,11 @@ pub(crate) async fn run_host(shared: Rc<Shared>) {
     std::future::pending().await
 }
 
-/// The operator during one duty.
+/// The operator during one operator task.
 #[derive(Clone)]
 struct Operator {
     stage: Rc<Stage>,
-    duty: Duty,
+    operator_task: OperatorTask,
 }
 
 /// A complete response of an admin server.
@@ -128,17 +128,17 @@ impl Operator {
     }
 
     fn fail(&self, detail: impl std::fmt::Display) {
-        self.shared().fail(ORACLE, format!("{:?}: {detail}", self.duty));
+        self.shared().fail(ORACLE, format!("{:?}: {detail}", self.operator_task));
     }
 
     fn set_awaited(&self, awaited: Option<Awaited>) {
-        self.shared().set_awaited(&format!("the operator's duty {:?}", self.duty), awaited);
+        self.shared().set_awaited(&format!("the operator task {:?}", self.operator_task), awaited);
     }
 
     /// Whether a full budget may have evicted a message of the partition since that time, as soon as it was
     /// stored.
     fn may_be_evicted(&self, partition: u32, since_us: u64) -> bool {
-        Excuse::BudgetFull { partition, period: Period::since(since_us) }.applies(self.shared().facts())
+        Anomaly::BudgetFull { partition, period: Period::since(since_us) }.applies(self.shared().facts())
     }
 
     /// Whether two positions hold the same message, which keeps its offset when its partition continues with
@@ -148,7 +148,7 @@ impl Operator {
         let again = one.generation.max(other.generation);
         one == other
             || (one.offset == other.offset
-                && Excuse::ContinuedWithCopy { partition, first, again }.applies(self.shared().facts()))
+                && Anomaly::ContinuedWithCopy { partition, first, again }.applies(self.shared().facts()))
     }
 
     /// Repeats `attempt` until it succeeds. If that takes too long after the faults, the run fails with the

@@ -1,10 +1,10 @@
-//! Scenarios: stories with clients and an oracle of their own, on a further host beside the usual workload.
+//! Scenarios: scenarios with clients and an oracle of their own, on a further host beside the usual workload.
 //!
 //! A few stress plans have one. Its cluster has no hostile clients and few faults, so that the oracle can
 //! demand more: no repeated message, or no second refusal. With `is_rough` a node is killed meanwhile. Only
 //! the `neighbour` has hostile clients, which flood its node.
 //!
-//! The stories of the `journal`, the `devices` and `aging` are different: they run in ordinary plans, with
+//! The scenarios of the `journal`, the `devices` and `aging` are different: they run in ordinary plans, with
 //! all their faults. That of the `rooms` runs in both ways.
 
 mod aging;
@@ -28,7 +28,7 @@ use crate::clients::Awaited;
 use crate::clients::Shared;
 
 use crate::monitors::work;
-use crate::plan::{Scenario, Story};
+use crate::plan::{Scenario, ScenarioKind};
 use multibeam_client::{Client, State};
 use multibeam_node::config::NodeConfig;
 
@@ -41,27 +41,27 @@ use tokio::task::spawn_local;
 /// Name of their host.
 pub(crate) const HOST: &str = "scenario";
 
-/// When the story begins: the cluster has formed.
+/// When the scenario begins: the cluster has formed.
 pub(crate) const BEGIN_MS: u64 = 3_000;
 
-/// Time for the nodes to complete what a story has begun.
+/// Time for the nodes to complete what a scenario has begun.
 const PATIENCE: Duration = Duration::from_secs(10);
 
 /// Adds the settings that a scenario needs.
 pub(crate) fn configure(scenario: Scenario, config: &mut NodeConfig) {
     // A client that is moved to another node connects once more, and leaves its group for a moment.
     config.cluster.redirect_rate = 0;
-    match scenario.story {
-        Story::Storm => config.shard.admissions_per_second = storm::RATE,
-        Story::Reload => reload::add_source(config),
-        Story::Stations => config.shard.history_entries = 65_536,
-        Story::Neighbour => neighbour::configure(config),
-        Story::Groups | Story::Rooms | Story::Readiness | Story::Broadcast => {}
+    match scenario.scenario_kind {
+        ScenarioKind::Storm => config.shard.admissions_per_second = storm::RATE,
+        ScenarioKind::Reload => reload::add_source(config),
+        ScenarioKind::Stations => config.shard.history_entries = 65_536,
+        ScenarioKind::Neighbour => neighbour::configure(config),
+        ScenarioKind::Groups | ScenarioKind::Rooms | ScenarioKind::Readiness | ScenarioKind::Broadcast => {}
     }
 }
 
-/// Runs the story of the plan's scenario, or else its rooms, its devices and its journal. The plan's recovery
-/// waits for them.
+/// Runs the scenario of the plan's scenario, or else its rooms, its devices and its journal. The plan's
+/// recovery waits for them.
 pub(crate) async fn run_host(shared: Rc<Shared>) {
     let stage = Stage::new(&shared, "story");
     if let Some(scenario) = shared.plan.scenario {
@@ -91,15 +91,15 @@ async fn run_scenario(scenario: Scenario, stage: Rc<Stage>) {
     let shared = Rc::clone(&stage.shared);
     shared.set_awaited(NAME, Some(Awaited::unfinished()));
     tokio::time::sleep(Duration::from_millis(BEGIN_MS)).await;
-    let (oracle, result) = match scenario.story {
-        Story::Storm => ("storm", storm::run(stage).await),
-        Story::Groups => ("groups", groups::run(stage).await),
-        Story::Rooms => (rooms::ORACLE, rooms::run_scenario(stage).await),
-        Story::Reload => ("reload", reload::run(stage).await),
-        Story::Readiness => ("readiness", readiness::run(stage).await),
-        Story::Stations => ("stations", stations::run(stage).await),
-        Story::Neighbour => (work::ORACLE, neighbour::run(stage).await),
-        Story::Broadcast => (work::ORACLE, broadcast::run(stage).await),
+    let (oracle, result) = match scenario.scenario_kind {
+        ScenarioKind::Storm => ("storm", storm::run(stage).await),
+        ScenarioKind::Groups => ("groups", groups::run(stage).await),
+        ScenarioKind::Rooms => (rooms::ORACLE, rooms::run_scenario(stage).await),
+        ScenarioKind::Reload => ("reload", reload::run(stage).await),
+        ScenarioKind::Readiness => ("readiness", readiness::run(stage).await),
+        ScenarioKind::Stations => ("stations", stations::run(stage).await),
+        ScenarioKind::Neighbour => (work::ORACLE, neighbour::run(stage).await),
+        ScenarioKind::Broadcast => (work::ORACLE, broadcast::run(stage).await),
     };
     if let Err(detail) = result {
         shared.fail(oracle, detail);

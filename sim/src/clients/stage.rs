@@ -1,4 +1,4 @@
-//! What the clients of a story or of the operator share: random numbers, and a way to connect an SDK.
+//! What the clients of a scenario or of the operator share: random numbers, and a way to connect an SDK.
 
 use super::Shared;
 use super::workload::CONNECTS_MAX;
@@ -14,7 +14,7 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use turmoil::net::TcpStream;
 
-/// What the clients of a story share.
+/// What the clients of a scenario share.
 pub(super) struct Stage {
     pub(super) shared: Rc<Shared>,
     pub(super) is_rough: bool,

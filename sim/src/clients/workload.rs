@@ -244,7 +244,7 @@ async fn ask_admin(shared: Rc<Shared>) {
     const ADMIN: &str = "the admin servers";
     shared.set_awaited(ADMIN, Some("one of them does not answer".to_owned()));
     shared.world.wait_for_phase(Phase::Healing).await;
-    // On a day of maintenance, the stranger's host has a process only while it runs a duplicate.
+    // On a day of maintenance, the foreign node's host has a process only while it runs a duplicate.
     let hosts =
         if shared.plan.routine.is_empty() { shared.world.nodes.len() } else { shared.plan.cluster.nodes };
     for node in &shared.world.nodes[..hosts] {

@@ -8,7 +8,8 @@ use super::child;
 use super::sweep::{for_minutes, in_parallel};
 use crate::draw::{self, Feature};
 use crate::plan::{
-    Disaster, Duty, Flood, HostileKind, HostilePlan, LastingFault, LastingKind, NodeFault, Plan, PlanKind,
+    Disaster, Flood, HostileKind, HostilePlan, LastingFault, LastingKind, NodeFault, OperatorTask, Plan,
+    PlanKind,
 };
 use crate::run::TESTS_TOO_LITTLE;
 use anyhow::{Context as _, Result, bail};
@@ -120,7 +121,7 @@ fn listed() -> Vec<Listed> {
     });
     add(&[Mutation::SubscriptionsNotMerged], |plan| Feature::Mqtt.is_in(plan));
     add(&[Mutation::EndedGroupKept], |plan| Feature::Mqtt.is_in(plan) && Feature::Departure.is_in(plan));
-    add(&[Mutation::IntakeUnlimited], |plan| {
+    add(&[Mutation::PublishQueueUnlimited], |plan| {
         let sends_large = |client: &HostilePlan| client.kind == HostileKind::Flood(Flood::LargeMessages);
         plan.scenario.is_some() && plan.node.store.is_some() && plan.hostile.iter().any(sends_large)
     });
@@ -132,7 +133,7 @@ fn listed() -> Vec<Listed> {
         Feature::ClassChanges.is_in(plan)
     });
     add(&[Mutation::GapsForAnyEvictedTopic], |plan| plan.is_aged && Feature::Mqtt.is_in(plan));
-    add(&[Mutation::WhyWithoutEvidence], |plan| plan.operator.contains(&Duty::Why));
+    add(&[Mutation::WhyWithoutEvidence], |plan| plan.operator.contains(&OperatorTask::Why));
     add(&[Mutation::ExcludedReturnsAtOnce], |plan| plan.lasting.iter().any(breaks_link));
     listed
 }

@@ -1,7 +1,7 @@
 //! The totals of a sweep.
 
 use crate::draw::Feature;
-use crate::oracles::Excuse;
+use crate::oracles::Anomaly;
 use crate::plan::{FaultEvent, Plan, PlanKind};
 use crate::run::Outcome;
 use serde::{Deserialize, Serialize};
@@ -32,10 +32,10 @@ pub struct Summary {
     pub counts: BTreeMap<String, u64>,
     /// For each kind of plan, the number of plans with each property.
     pub plans: BTreeMap<PlanKind, BTreeMap<String, u64>>,
-    /// How often each excuse was used.
-    pub excuses: BTreeMap<String, u64>,
-    /// The number of runs that have used each excuse.
-    pub excused_runs: BTreeMap<String, u64>,
+    /// How often each allowed anomaly was used.
+    pub anomalies: BTreeMap<String, u64>,
+    /// The number of runs that have used each allowed anomaly.
+    pub allowed_runs: BTreeMap<String, u64>,
 }
 
 impl Summary {
@@ -44,8 +44,8 @@ impl Summary {
         for (name, has) in properties(plan) {
             *of_kind.entry(name).or_default() += u64::from(has);
         }
-        for name in outcome.excuses.keys() {
-            *self.excused_runs.entry(name.clone()).or_default() += 1;
+        for name in outcome.anomalies.keys() {
+            *self.allowed_runs.entry(name.clone()).or_default() += 1;
         }
         self.seeds += 1;
         self.clean += u64::from(outcome.failures.is_empty());
@@ -65,7 +65,7 @@ impl Summary {
             }
         };
         sum(&mut self.hits, &outcome.hits);
-        sum(&mut self.excuses, &outcome.excuses);
+        sum(&mut self.anomalies, &outcome.anomalies);
         sum(&mut self.rare, &outcome.rare);
         sum(&mut self.counts, &outcome.counts);
     }
@@ -96,9 +96,9 @@ impl Summary {
             let hits = self.hits.get(label).copied().unwrap_or_default();
             let _ = writeln!(table, "  {label:<26} {hits:>8}");
         }
-        table.push_str("excuse                        times     runs\n");
-        for name in Excuse::KINDS.iter().map(|kind| kind.name) {
-            let [times, runs] = [&self.excuses, &self.excused_runs]
+        table.push_str("anomaly                       times     runs\n");
+        for name in Anomaly::KINDS.iter().map(|kind| kind.name) {
+            let [times, runs] = [&self.anomalies, &self.allowed_runs]
                 .map(|counts| counts.get(name).copied().unwrap_or_default());
             let _ = writeln!(table, "  {name:<26} {times:>8} {runs:>8}");
         }

@@ -24,7 +24,7 @@ pub(super) fn machines(cluster: ClusterPlan, random: &mut Random) -> ClusterPlan
         bootstrap: random.length(0..=cluster.first_voters - 1),
         start_ms: (0..nodes).map(|_| random.pick(&[0, 0, 200, 1_500])).collect(),
         rates_ppm: (0..nodes).map(|_| rate(random)).collect(),
-        stranger: random.chance(25),
+        foreign_node: random.chance(25),
         zones: random.pick(&[1, 1, 2, 3, 3]),
         upgrades: random.chance(30),
         has_tls: random.chance(25) && nodes <= TLS_NODES_MAX,

@@ -3,7 +3,7 @@
 
 use super::{hostile, interfaces};
 use crate::plan::{
-    Duty, HostileKind, Interface, LastingFault, LastingKind, NodeFault, Plan, TlsKnobs, TokenKnobs,
+    HostileKind, Interface, LastingFault, LastingKind, NodeFault, OperatorTask, Plan, TlsKnobs, TokenKnobs,
     TransportKind,
 };
 use crate::random::Random;
@@ -176,21 +176,26 @@ pub(super) fn add_tokens(plan: &mut Plan, random: &mut Random) {
 
 fn add_operator(plan: &mut Plan, random: &mut Random) {
     plan.operator = vec![
-        Duty::Console,
-        Duty::Notices,
-        Duty::Purges,
-        Duty::Queries,
-        Duty::Backups,
-        Duty::Reloads,
-        Duty::Snapshots,
+        OperatorTask::Console,
+        OperatorTask::Notices,
+        OperatorTask::Purges,
+        OperatorTask::Queries,
+        OperatorTask::Backups,
+        OperatorTask::Reloads,
+        OperatorTask::Snapshots,
     ];
     if plan.node.tokens.is_some() {
-        plan.operator.extend([Duty::Revocations, Duty::Logins, Duty::Rates, Duty::Users]);
+        plan.operator.extend([
+            OperatorTask::Revocations,
+            OperatorTask::Logins,
+            OperatorTask::Rates,
+            OperatorTask::Users,
+        ]);
     }
     plan.operator.retain(|_| random.chance(60));
     // Only tokens tell the clients of one host apart.
-    if plan.node.tokens.is_some() && plan.operator.contains(&Duty::Queries) {
-        plan.operator.push(Duty::Why);
+    if plan.node.tokens.is_some() && plan.operator.contains(&OperatorTask::Queries) {
+        plan.operator.push(OperatorTask::Why);
     }
 }
 

@@ -227,8 +227,8 @@ fn add_faults(plan: &mut Plan, is_on_disk: bool, random: &mut Random) {
         features::add_lasting_faults(plan, &mut random);
     } else if plan.cluster.nodes == 3 && random.chance(50) {
         plan.routine = (0..2).map(|_| procedure(is_on_disk, random)).collect();
-        // The host of the stranger runs only the duplicate.
-        plan.cluster.stranger = plan.routine.iter().any(|it| matches!(it, Procedure::Duplicate { .. }));
+        // The host of the foreign node runs only the duplicate.
+        plan.cluster.foreign_node = plan.routine.iter().any(|it| matches!(it, Procedure::Duplicate { .. }));
     }
     faults::add_disk_faults(plan, random);
     if !plan.is_aged {

@@ -1,5 +1,5 @@
-//! Draws the plans of the scenarios: healthy clusters with one mild fault, so that a story can demand more of
-//! them.
+//! Draws the plans of the scenarios: healthy clusters with one mild fault, so that a scenario can demand more
+//! of them.
 
 use super::{features, kind_of, stress};
 use crate::clients::scenarios::neighbour::FLOODS_AT_MS;
@@ -7,7 +7,7 @@ use crate::clients::scenarios::{BEGIN_MS, groups};
 use crate::clients::workload::CONNECTS_MAX;
 use crate::plan::{
     ClassPlan, ClusterPlan, FaultEvent, Flood, HostileKind, HostilePlan, NodeFault, Plan, PlanKind, Scenario,
-    StoreKnobs, Story, TokenKnobs, USERS_BYTES_SCARCE,
+    ScenarioKind, StoreKnobs, TokenKnobs, USERS_BYTES_SCARCE,
 };
 use crate::random::Random;
 use multibeam_model::class::{LIVE_PATTERN, OWN_PATTERN};
@@ -18,14 +18,14 @@ const DISK_DELAY_MS_MAX: u64 = 20;
 
 /// The scenario of a stress plan, if it has one.
 pub(super) fn of(seed: u64) -> Option<Scenario> {
-    use Story::{Broadcast, Groups, Neighbour, Readiness, Reload, Rooms, Stations, Storm};
+    use ScenarioKind::{Broadcast, Groups, Neighbour, Readiness, Reload, Rooms, Stations, Storm};
     let random = &mut Random::new(seed, "has scenario");
-    let story = random.pick(&[
+    let scenario_kind = random.pick(&[
         Storm, Storm, Groups, Groups, Rooms, Rooms, Reload, Readiness, Stations, Broadcast, Neighbour,
         Neighbour, Neighbour, Neighbour,
     ]);
-    let is_rough = random.chance(50) && !matches!(story, Readiness | Stations | Broadcast);
-    random.chance(PERCENT).then_some(Scenario { story, is_rough })
+    let is_rough = random.chance(50) && !matches!(scenario_kind, Readiness | Stations | Broadcast);
+    random.chance(PERCENT).then_some(Scenario { scenario_kind, is_rough })
 }
 
 /// The seeds whose plans have this scenario.
@@ -35,7 +35,7 @@ pub fn seeds_of(scenario: Scenario) -> impl Iterator<Item = u64> {
 
 pub(super) fn plan(seed: u64, scenario: Scenario) -> Plan {
     let random = &mut Random::new(seed, "scenario");
-    let (cluster, own_partitions) = if scenario.story == Story::Readiness {
+    let (cluster, own_partitions) = if scenario.scenario_kind == ScenarioKind::Readiness {
         (ClusterPlan { replicas: 1, ..ClusterPlan::with_nodes(5) }, 1)
     } else {
         (ClusterPlan::with_nodes(3), 2)
@@ -51,21 +51,25 @@ pub(super) fn plan(seed: u64, scenario: Scenario) -> Plan {
     plan.node.classes.splice(last..last, own);
     plan.faults = vec![(BEGIN_MS + random.range(1_500..=2_500), FaultEvent::Node(fault(scenario, random)))];
     plan.heal_at_ms = BEGIN_MS + 6_000;
-    match scenario.story {
-        Story::Neighbour => add_floods(&mut plan, scenario.is_rough, random),
-        Story::Broadcast => slow_down_sends(&mut plan),
-        Story::Rooms => {
+    match scenario.scenario_kind {
+        ScenarioKind::Neighbour => add_floods(&mut plan, scenario.is_rough, random),
+        ScenarioKind::Broadcast => slow_down_sends(&mut plan),
+        ScenarioKind::Rooms => {
             plan.has_rooms = true;
             features::add_tokens(&mut plan, random);
             stress::add_classes(&mut plan, random);
             stress::make_room(&mut plan);
         }
-        Story::Storm | Story::Groups | Story::Reload | Story::Readiness | Story::Stations => {}
+        ScenarioKind::Storm
+        | ScenarioKind::Groups
+        | ScenarioKind::Reload
+        | ScenarioKind::Readiness
+        | ScenarioKind::Stations => {}
     }
     plan
 }
 
-/// Removes all that could delay or disconnect the clients of a story.
+/// Removes all that could delay or disconnect the clients of a scenario.
 fn calm_down(plan: &mut Plan) {
     plan.kernel.clear();
     plan.hostile.clear();
@@ -85,24 +89,27 @@ fn calm_down(plan: &mut Plan) {
     node.ack_timeout_ms = 5_000;
     workload.subscribers.truncate(2);
     for subscriber in &mut workload.subscribers {
-        // They have to read all that is published during the story, since nothing is evicted.
+        // They have to read all that is published during the scenario, since nothing is evicted.
         subscriber.handle_ms = 0;
         subscriber.client.window_bytes = subscriber.client.window_bytes.max(16_384);
     }
 }
 
 fn fault(scenario: Scenario, random: &mut Random) -> NodeFault {
-    match scenario.story {
+    match scenario.scenario_kind {
         // Neither of these nodes has a vote.
-        Story::Readiness => NodeFault::LinkPartition { a: 3, b: 4, for_ms: 3_400 },
+        ScenarioKind::Readiness => NodeFault::LinkPartition { a: 3, b: 4, for_ms: 3_400 },
         // A slower link would hide the time that a broadcast takes.
-        Story::Broadcast => NodeFault::SlowLink { a: 0, b: 1, latency_ms: 3, for_ms: 1_000 },
-        Story::Groups | Story::Rooms | Story::Reload if scenario.is_rough => {
+        ScenarioKind::Broadcast => NodeFault::SlowLink { a: 0, b: 1, latency_ms: 3, for_ms: 1_000 },
+        ScenarioKind::Groups | ScenarioKind::Rooms | ScenarioKind::Reload if scenario.is_rough => {
             NodeFault::Kill { node: random.length(0..=2), for_ms: 2_500 }
         }
-        Story::Storm | Story::Groups | Story::Rooms | Story::Reload | Story::Stations | Story::Neighbour => {
-            NodeFault::SlowLink { a: 0, b: 1, latency_ms: 20, for_ms: 1_000 }
-        }
+        ScenarioKind::Storm
+        | ScenarioKind::Groups
+        | ScenarioKind::Rooms
+        | ScenarioKind::Reload
+        | ScenarioKind::Stations
+        | ScenarioKind::Neighbour => NodeFault::SlowLink { a: 0, b: 1, latency_ms: 20, for_ms: 1_000 },
     }
 }
 

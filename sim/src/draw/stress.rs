@@ -5,8 +5,8 @@ use super::features::{self, Feature};
 use super::{Times, disasters, faults, hostile, interfaces, scenarios, workload};
 use crate::clients::scenarios::{devices, journal, rooms};
 use crate::plan::{
-    ClassChange, ClassPlan, ClusterPlan, Duty, FaultEvent, HostKnobs, Interface, LastingKind, Network,
-    NodeFault, NodeKnobs, OverflowPlan, PROBE_PARTITIONS, PROBE_PATTERN, Plan, StartPlan, StoreKnobs,
+    ClassChange, ClassPlan, ClusterPlan, FaultEvent, HostKnobs, Interface, LastingKind, Network, NodeFault,
+    NodeKnobs, OperatorTask, OverflowPlan, PROBE_PARTITIONS, PROBE_PATTERN, Plan, StartPlan, StoreKnobs,
     SubscriberPlan, Target, USERS_BYTES_SCARCE, class_of,
 };
 use crate::random::Random;
@@ -184,7 +184,7 @@ fn add_store(plan: &mut Plan, random: &mut Random) {
         block_bytes: random.pick(&[100, 600, 4_000]),
         flush_interval_ms: random.pick(&[400, 1_500, 10_000]),
         summary_bytes_min: random.pick(&[300, 1 << 20]),
-        sweep_bytes: random.pick(&[2_000, 1 << 20]),
+        compaction_bytes: random.pick(&[2_000, 1 << 20]),
         check_interval_ms: random.pick(&[2_000, 1 << 40]),
         topics_max: random.pick(&[Some(2), Some(2), Some(40), None]),
     });
@@ -255,7 +255,7 @@ pub(super) fn make_room(plan: &mut Plan) {
         node.users_bytes_max = 1 << 30;
     }
     // QoS 2 and idempotency keys have an effect only while their producers are remembered.
-    if plan.has_devices || plan.operator.contains(&Duty::Snapshots) {
+    if plan.has_devices || plan.operator.contains(&OperatorTask::Snapshots) {
         node.dedup_bytes_max = 1 << 26;
     }
     // With steps of a few bytes, a page of history would take longer than its caller waits.

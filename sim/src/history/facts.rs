@@ -147,7 +147,7 @@ impl Fact {
     }
 }
 
-/// The facts of one run, and how often each excuse was used.
+/// The facts of one run, and how often each allowed anomaly was used.
 #[derive(Clone, Debug, Default)]
 pub struct Facts {
     periods: RefCell<BTreeMap<Fact, Vec<Period>>>,
@@ -215,12 +215,12 @@ impl Facts {
         found
     }
 
-    /// Counts one use of an excuse.
-    pub fn count_use(&self, excuse: &'static str) {
-        *self.uses.borrow_mut().entry(excuse).or_default() += 1;
+    /// Counts one use of an allowed anomaly.
+    pub fn count_use(&self, anomaly: &'static str) {
+        *self.uses.borrow_mut().entry(anomaly).or_default() += 1;
     }
 
-    /// How often each excuse was used, by its name.
+    /// How often each allowed anomaly was used, by its name.
     #[must_use]
     pub fn uses(&self) -> BTreeMap<&'static str, u64> {
         self.uses.borrow().clone()

@@ -7,7 +7,7 @@
 use super::generations::Processes;
 use super::{Monitors, class_changes, disasters, partitions, replicas};
 use crate::history::{Fact, Period};
-use crate::oracles::excuses::{Excuse, SERVED_WITHIN_MS, is_disturbed};
+use crate::oracles::anomalies::{Anomaly, SERVED_WITHIN_MS, is_disturbed};
 use crate::plan::PlanKind;
 use crate::platform::{Node, SimPlatform, World};
 use multibeam_cluster::metadata::{ClusterMetadata, Member, PartitionRecord};
@@ -56,8 +56,8 @@ pub struct ClusterMonitor {
     newest: Option<Arc<ClusterMetadata>>,
     /// When that metadata last got a revocation.
     revoked_ms: u64,
-    /// Digest of the metadata of each epoch, with the first node that had it. The flag marks the stranger's
-    /// cluster apart.
+    /// Digest of the metadata of each epoch, with the first node that had it. The flag marks the foreign
+    /// node's cluster apart.
     metadata: BTreeMap<(bool, u64), (u64, usize)>,
     /// Members that a voter has fenced, by node and epoch of joining, and whether a fault explains it.
     pub(super) fenced: BTreeMap<(NodeId, u64), bool>,
@@ -149,7 +149,7 @@ impl ClusterMonitor {
             self.before_restore = self.newest.take();
             self.monitors.replicas.borrow_mut().rewind();
             // Whether epochs repeat after a restore is judged by what clients see (R13).
-            self.metadata.retain(|(is_stranger, _), _| *is_stranger);
+            self.metadata.retain(|(is_foreign_node, _), _| *is_foreign_node);
         }
         for node in 0..self.world.nodes.len() {
             let cluster = self.world.nodes[node].cluster.borrow().clone();
@@ -228,8 +228,8 @@ impl ClusterMonitor {
             return;
         }
         self.check_metadata(node, before.as_deref(), &metadata, now_ms);
-        let is_news = self.newest.as_ref().is_none_or(|newest| newest.epoch() < metadata.epoch());
-        if is_news && !self.world.is_stranger(node) {
+        let is_event = self.newest.as_ref().is_none_or(|newest| newest.epoch() < metadata.epoch());
+        if is_event && !self.world.is_foreign_node(node) {
             self.check_revocations(node, &metadata, now_ms);
             self.observe_newest(&metadata, now_ms);
         }
@@ -255,7 +255,7 @@ impl ClusterMonitor {
         let was_missed_by_survivor = || {
             self.states[node].metadata.as_ref().is_some_and(|own| keeps_all(own, metadata))
                 && facts.holds(Fact::NodeDisturbed { node }, Period::at(self.revoked_ms * 1000))
-                && Excuse::ClusterRebuilt { period: last_step }.applies(facts)
+                && Anomaly::ClusterRebuilt { period: last_step }.applies(facts)
         };
         if !keeps_all(before, metadata) && !was_missed_by_survivor() {
             self.world.fail("revocations", format!("epoch {} has forgotten a revocation", metadata.epoch()));
@@ -332,11 +332,11 @@ impl ClusterMonitor {
         if before.is_some_and(|before| epoch < before.epoch()) {
             self.world.fail("P6", format!("{name} went back to epoch {epoch}"));
         }
-        let stranger = self.world.is_stranger(node);
-        match self.metadata.get(&(stranger, epoch)).copied() {
+        let foreign_node = self.world.is_foreign_node(node);
+        match self.metadata.get(&(foreign_node, epoch)).copied() {
             None => {
-                self.metadata.insert((stranger, epoch), (digest, node));
-                if !stranger {
+                self.metadata.insert((foreign_node, epoch), (digest, node));
+                if !foreign_node {
                     self.count("cluster_epochs");
                     self.log_metadata(before, metadata, now_ms);
                 }
@@ -351,7 +351,7 @@ impl ClusterMonitor {
             Some(_) => {}
         }
         for member in metadata.members().values() {
-            let others = if stranger {
+            let others = if foreign_node {
                 !member.address.starts_with("stranger")
             } else {
                 member.address.starts_with("stranger")
@@ -424,7 +424,7 @@ impl ClusterMonitor {
                 && !stays
                 && runs(node).is_none_or(|process| process == (member.disk, member.incarnation))
                 && !facts.holds(Fact::StopRequested { process }, Period::since(0))
-                && !(Excuse::NodeDisturbed { node, at_us: now_ms * 1000 }).applies(facts)
+                && !(Anomaly::NodeDisturbed { node, at_us: now_ms * 1000 }).applies(facts)
                 && self.fenced.get(&(*id, member.joined)) != Some(&true)
             {
                 let name = self.world.name(node);

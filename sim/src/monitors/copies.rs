@@ -2,7 +2,7 @@
 //! acknowledgement needs.
 
 use crate::history::{Fact, Period};
-use crate::oracles::Excuse;
+use crate::oracles::Anomaly;
 use crate::platform::World;
 use multibeam_cluster::metadata::ClusterMetadata;
 use multibeam_model::Replica;
@@ -43,8 +43,8 @@ impl Copies {
         if voters < self.voters {
             self.drops += 1;
             // The vote of a lost disk may be dropped long after the loss, and before the new disk gets one.
-            let excuse = Excuse::VoterLost { drops: self.drops, period: Period::until(world.time_us()) };
-            if !excuse.applies(&world.history.facts) {
+            let anomaly = Anomaly::VoterLost { drops: self.drops, period: Period::until(world.time_us()) };
+            if !anomaly.applies(&world.history.facts) {
                 world.fail("R11", format!("the cluster has gone from {} voters to {voters}", self.voters));
             }
         }

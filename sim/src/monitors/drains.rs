@@ -2,7 +2,7 @@
 
 use super::ClusterMonitor;
 use crate::history::{Fact, Period};
-use crate::oracles::Excuse;
+use crate::oracles::Anomaly;
 use multibeam_cluster::metadata::{ClusterMetadata, MemberState, PartitionRecord};
 use multibeam_model::Replica;
 use multibeam_wire::link::NodeId;
@@ -31,7 +31,7 @@ impl ClusterMonitor {
             } else if !is_fenced
                 && facts.holds(Fact::StopRequested { process }, Period::since(0))
                 && self.has_spare_nodes(before)
-                && !(Excuse::StopDisturbed { process, at_us: now_ms * 1000 }).applies(facts)
+                && !(Anomaly::StopDisturbed { process, at_us: now_ms * 1000 }).applies(facts)
             {
                 let detail = format!(
                     "node {:016x} stopped at {now_ms} ms, and {left} partitions had not left it",

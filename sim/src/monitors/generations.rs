@@ -5,7 +5,7 @@
 //! controller believes of them.
 
 use crate::history::{Fact, Period};
-use crate::oracles::Excuse;
+use crate::oracles::Anomaly;
 use crate::platform::World;
 use multibeam_cluster::metadata::{ClusterMetadata, Departure, PartitionRecord};
 use multibeam_model::Replica;
@@ -57,8 +57,8 @@ impl Processes {
                 None if metadata.classes().is_some_and(|classes| classes.last_seal(*id).is_some()) => {}
                 None if was_unused(world, before, metadata, *id) => {}
                 // A survivor or a backup may have earlier classes.
-                None if Excuse::ClusterRebuilt { period }.applies(&world.history.facts) => {}
-                None if Excuse::ClassesChanged { period }.applies(&world.history.facts) => {}
+                None if Anomaly::ClusterRebuilt { period }.applies(&world.history.facts) => {}
+                None if Anomaly::ClassesChanged { period }.applies(&world.history.facts) => {}
                 None => {
                     world.fail(ORACLE, format!("{id:?} was deleted, although no operator has allowed that"))
                 }
@@ -84,7 +84,7 @@ impl Processes {
         // `operations::recover` checks that the messages of the survivor are kept.
         let began_us = generation_began_us(world, id, old);
         let is_given_up = is_on_disk || metadata.predates_recovery(old.generation);
-        if is_given_up && (Excuse::ClusterRebuilt { period: Period::new(began_us, now_us) }).applies(facts) {
+        if is_given_up && (Anomaly::ClusterRebuilt { period: Period::new(began_us, now_us) }).applies(facts) {
             return;
         }
         let is_lost = |replica: &Replica| {
@@ -112,7 +112,7 @@ impl Processes {
         let of_node =
             || self.all.iter().find(|(process, _)| process.node == replica.node).map(|(_, seen)| seen);
         self.all.get(&replica).or_else(of_node).is_some_and(|&(node, began_us)| {
-            Excuse::DiskLost { node, period: Period::new(began_us, world.time_us()) }
+            Anomaly::DiskLost { node, period: Period::new(began_us, world.time_us()) }
                 .applies(&world.history.facts)
         })
     }
@@ -134,8 +134,8 @@ impl Processes {
         let cluster = &world.plan.cluster;
         let now_us = world.time_us();
         let is_abandoned =
-            |from_us| Excuse::ReplicaAbandoned { node, period: Period::new(from_us, now_us) }.applies(facts);
-        Excuse::ProcessEnded { process }.applies(facts)
+            |from_us| Anomaly::ReplicaAbandoned { node, period: Period::new(from_us, now_us) }.applies(facts);
+        Anomaly::ProcessEnded { process }.applies(facts)
             || (cluster.abandon_after_ms > 0
                 && now_us
                     .checked_sub(cluster.shortest_us(cluster.abandon_after_ms))

@@ -44,7 +44,7 @@ struct State {
     leader_epoch: Option<u64>,
     is_ready: bool,
     /// Whether it is known that its disk has not gone back.
-    is_proven: bool,
+    is_validated: bool,
     /// How far its log is synced, if that is known.
     durable: Option<Offset>,
 }
@@ -135,7 +135,7 @@ impl Replicas {
             tail: replica.tail().map(|entry| (entry.producer, entry.number)).collect(),
             leader_epoch: replica.leader_epoch(),
             is_ready: replica.is_ready(),
-            is_proven: replica.is_proven(),
+            is_validated: replica.is_validated(),
             durable: replica.durable(),
         };
         if state == *known && state.compared == replica.polled() {
@@ -216,7 +216,7 @@ impl Replicas {
                 // It has not read its disk yet, or that may have gone back. The other replicas have to
                 // notice.
                 if metadata.is_on_disk(*id)
-                    && state.is_none_or(|state| state.generation == Generation(0) || !state.is_proven)
+                    && state.is_none_or(|state| state.generation == Generation(0) || !state.is_validated)
                 {
                     continue;
                 }

@@ -6,7 +6,7 @@
 //!
 //! A receiver that is told of the loss of its session begins anew. `p1_sessions` judges that loss.
 
-use super::Excuse;
+use super::Anomaly;
 use crate::history::{DeviceEvent, DeviceMessage, Entry, Facts, Failure, MessageKind, Period, What};
 use crate::plan::{Plan, class_of};
 use multibeam_wire::Position;
@@ -30,7 +30,7 @@ pub fn check(plan: &Plan, history: &[Entry], facts: &Facts) -> Vec<Failure> {
 /// # Errors
 /// A receiver has got a message that it must not get.
 pub fn missing(plan: &Plan, history: &[Entry], facts: &Facts) -> Result<Vec<String>, String> {
-    // The final check counts the excuses.
+    // The final check counts the allowed anomalies.
     let facts = facts.clone();
     Ok(Ledger::of(plan, history, &facts)?.missing())
 }
@@ -128,7 +128,7 @@ impl<'a> Ledger<'a> {
                 let message = self.message(payload)?;
                 if let Some(&Subscription { session: partition, .. }) = message.owed_to.get(receiver)
                     && !message.received_by.contains(receiver)
-                    && (Excuse::SessionWentBack { partition, period: Period::new(*held_since_us, now_us) })
+                    && (Anomaly::SessionWentBack { partition, period: Period::new(*held_since_us, now_us) })
                         .applies(facts)
                 {
                     message.owed_to.remove(receiver);
@@ -201,10 +201,10 @@ impl<'a> Ledger<'a> {
     fn may_repeat(&self, message: &Message<'_>, receiver: usize, now_us: u64) -> bool {
         let period = Period::new(message.sent_us, now_us);
         let own = self.receivers.get(&receiver).and_then(|receiver| receiver.subscription);
-        Excuse::GenerationEnded { partition: message.sent.partition, period }.applies(self.facts)
-            || Excuse::SessionLost { partition: message.sent.session, period }.applies(self.facts)
+        Anomaly::GenerationEnded { partition: message.sent.partition, period }.applies(self.facts)
+            || Anomaly::SessionLost { partition: message.sent.session, period }.applies(self.facts)
             || own.is_some_and(|own| {
-                Excuse::SessionWentBack { partition: own.session, period }.applies(self.facts)
+                Anomaly::SessionWentBack { partition: own.session, period }.applies(self.facts)
             })
     }
 
@@ -238,8 +238,8 @@ impl<'a> Ledger<'a> {
             let partition = gap.partition;
             let period = Period::new(message.sent_us, gap.time_us);
             self.may_overflow(&message.sent.topic)
-                || Excuse::GenerationEnded { partition, period }.applies(self.facts)
-                || Excuse::BudgetFull { partition, period }.applies(self.facts)
+                || Anomaly::GenerationEnded { partition, period }.applies(self.facts)
+                || Anomaly::BudgetFull { partition, period }.applies(self.facts)
         };
         self.receivers.get(&receiver).is_some_and(|receiver| receiver.gaps.iter().filter(covers).any(is_true))
     }
@@ -258,15 +258,15 @@ impl<'a> Ledger<'a> {
             // The session may take the message for a repeat of the last one with its packet id.
             MessageKind::ExactlyOnce { id_used_us } => {
                 let period = Period::new(id_used_us, message.due_us.unwrap_or(u64::MAX));
-                Excuse::SessionWentBack { partition, period }.applies(self.facts)
+                Anomaly::SessionWentBack { partition, period }.applies(self.facts)
             }
             MessageKind::DeviceWill { .. } | MessageKind::Will => {
-                Excuse::SessionLost { partition, period: Period::since(message.sent_us) }.applies(self.facts)
+                Anomaly::SessionLost { partition, period: Period::since(message.sent_us) }.applies(self.facts)
             }
         };
         // The session of the receiver may have gone back to the time before its subscription.
         let period = Period::since(subscription.confirmed_us);
-        by_sender || Excuse::SessionWentBack { partition: subscription.session, period }.applies(self.facts)
+        by_sender || Anomaly::SessionWentBack { partition: subscription.session, period }.applies(self.facts)
     }
 }
 
@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_clock_does_not_excuse_a_missing_message() {
+    fn wrong_clock_does_not_anomaly_a_missing_message() {
         assert!(passes([received()], None));
         assert!(!passes([], Some(Fact::ClockWrong { node: 0 })));
     }

@@ -4,7 +4,7 @@
 //! of its messages are still in order, and so are the last ones. A subscriber gets no positions, so its
 //! messages are compared with those that other clients have seen.
 
-use super::{Excuse, p3_gaps};
+use super::{Anomaly, p3_gaps};
 use crate::history::{End, Entry, Facts, Failure, MqttEvent, Period, PublishId, What};
 use crate::plan::Plan;
 use multibeam_wire::Position;
@@ -150,7 +150,7 @@ impl Stretch {
             let is_complete = || {
                 is_last
                     && publishes.get(later).is_stored
-                    && !(Excuse::TopicLeft { topic, partition: None, period: Period::since(invoked_us) })
+                    && !(Anomaly::TopicLeft { topic, partition: None, period: Period::since(invoked_us) })
                         .applies(facts)
             };
             let is_overtaken =
@@ -224,13 +224,16 @@ fn check_subscribers(
         // subscriber cannot tell which of them it has got.
         let may_be_copy = || {
             place.is_some_and(|(partition, _)| {
-                Excuse::RepeatedByCopy { partition, period: Period::since(publishes.get(publish).invoked_us) }
-                    .applies(facts)
+                Anomaly::RepeatedByCopy {
+                    partition,
+                    period: Period::since(publishes.get(publish).invoked_us),
+                }
+                .applies(facts)
             })
         };
         let went_back = |since_us| {
             let period = Period::new(since_us, entry.time_us);
-            Excuse::SessionWentBack { partition: session_partitions[&subscription], period }.applies(facts)
+            Anomaly::SessionWentBack { partition: session_partitions[&subscription], period }.applies(facts)
         };
         if first_us.is_some_and(|first_us| qos == Qos::ExactlyOnce && !went_back(first_us) && !may_be_copy())
         {

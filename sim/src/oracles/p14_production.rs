@@ -4,7 +4,7 @@
 //! The other oracles accept a gap if it is true, and a loss if a fact explains it. A production plan has only
 //! faults that the guarantees promise to survive, so this oracle accepts neither.
 
-use super::Excuse;
+use super::Anomaly;
 use super::p3_gaps::{Known, MessageId};
 use crate::history::{ChannelEvent, DeviceEvent, End, Entry, Fact, Facts, Failure, MqttEvent, Period, What};
 use crate::plan::{Interface, OverflowPlan, Plan, PlanKind};
@@ -20,7 +20,7 @@ pub fn check(plan: &Plan, history: &[Entry], facts: &Facts) -> Vec<Failure> {
     }
     let detail = find_loss(plan, history, facts)
         .or_else(|| find_failed_publish(plan, history, facts))
-        .or_else(|| find_excuse(facts));
+        .or_else(|| find_anomaly(facts));
     detail.map(|detail| Failure::new(ORACLE, detail)).into_iter().collect()
 }
 
@@ -110,10 +110,10 @@ fn find_failed_publish(plan: &Plan, history: &[Entry], facts: &Facts) -> Option<
                 continue;
             }
             let period = Period::new(invoked_us, *time_us);
-            let is_excused = |topic: &usize| {
-                Excuse::TooFewReplicas { partition: known.home_of(*topic), period }.applies(facts)
+            let is_allowed = |topic: &usize| {
+                Anomaly::TooFewReplicas { partition: known.home_of(*topic), period }.applies(facts)
             };
-            if !topics.iter().any(is_excused) && !(Excuse::Failover { period }).applies(facts) {
+            if !topics.iter().any(is_allowed) && !(Anomaly::Failover { period }).applies(facts) {
                 return Some(format!(
                     "at {time_us} us: {publish:?} of {invoked_us} us has failed as {end:?}"
                 ));
@@ -123,8 +123,8 @@ fn find_failed_publish(plan: &Plan, history: &[Entry], facts: &Facts) -> Option<
     None
 }
 
-fn find_excuse(facts: &Facts) -> Option<String> {
+fn find_anomaly(facts: &Facts) -> Option<String> {
     let uses = facts.uses();
-    let kind = Excuse::KINDS.iter().find(|kind| !kind.in_production && uses.contains_key(kind.name))?;
-    Some(format!("a production plan has needed the excuse {}. {}", kind.name, kind.description()))
+    let kind = Anomaly::KINDS.iter().find(|kind| !kind.in_production && uses.contains_key(kind.name))?;
+    Some(format!("a production plan has had the anomaly {}. {}", kind.name, kind.description()))
 }

@@ -2,9 +2,9 @@
 //! missed nothing.
 //!
 //! A node that has forgotten whole topics can't tell a subscriber that was away whether it has missed one.
-//! That excuses one uncertain gap in a partition for each time that the subscriber was cut off.
+//! That allowed anomalies one uncertain gap in a partition for each time that the subscriber was cut off.
 
-use super::Excuse;
+use super::Anomaly;
 use super::p3_gaps::Known;
 use crate::history::{DeviceEvent, Entry, Fact, Facts, Failure, MqttEvent, Period, What};
 use crate::plan::{Interface, Plan, PlanKind};
@@ -60,7 +60,7 @@ pub fn check(plan: &Plan, history: &[Entry], facts: &Facts) -> Vec<Failure> {
         let reads_pages = matches!(reader, Reader::Subscription(number)
             if matches!(known.subscription(number), Some((Interface::Http, _))));
         if (*count > interruptions && !reads_pages)
-            || !(Excuse::TopicsForgotten { partition, period }).applies(facts)
+            || !(Anomaly::TopicsForgotten { partition, period }).applies(facts)
         {
             let detail = format!(
                 "at {time_us} us: false gap {count} of {reader:?} in its partition, after {interruptions} \

@@ -1,6 +1,6 @@
 //! P1 for MQTT: a persistent session that a node has served is lost only together with its partition.
 
-use super::Excuse;
+use super::Anomaly;
 use crate::history::{Entry, Facts, Failure, Period, SessionEvent, What};
 use std::collections::BTreeMap;
 
@@ -26,7 +26,7 @@ pub fn check(history: &[Entry], facts: &Facts) -> Vec<Failure> {
                     sessions.insert(client_id, Session { began_us: attempt_us, is_confirmed: false });
                 let Some(lost) = earlier.filter(|session| session.is_confirmed) else { continue };
                 let period = Period::new(lost.began_us, *time_us);
-                if !(Excuse::SessionLost { partition, period }).applies(facts) {
+                if !(Anomaly::SessionLost { partition, period }).applies(facts) {
                     let detail = format!(
                         "at {time_us} us: the MQTT session of {client_id} is lost, although its partition \
                          {partition:#x} is not"

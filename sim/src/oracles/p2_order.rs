@@ -9,7 +9,7 @@
 //! Nothing is delivered that was never published, was definitely not stored, or does not match the
 //! subscription.
 
-use super::Excuse;
+use super::Anomaly;
 use super::mqtt::Publishes;
 use super::p3_gaps::is_range;
 use crate::history::{End, Entry, Fact, Facts, Failure, Period, Places, PublishId, What};
@@ -110,7 +110,7 @@ impl<'a> Checker<'a> {
                         self.wanted(*subscription, *topic)?;
                         self.check_position(*partition, *position, *publish, *topic)?;
                     }
-                    // Only hostile clients, the stories and the operator publish there. The last two have
+                    // Only hostile clients, the scenarios and the operator publish there. The last two have
                     // oracles of their own.
                     (_, None)
                         if matches!(
@@ -196,9 +196,9 @@ impl<'a> Checker<'a> {
         let period = Period::until(self.now_us);
         // The topic may have moved without its messages, and been split later.
         let has_arrived = || {
-            Excuse::TopicArrived { topic, partition, period }.applies(self.facts)
+            Anomaly::TopicArrived { topic, partition, period }.applies(self.facts)
                 || (is_inherited()
-                    && Excuse::TopicLeft { topic, partition: None, period }.applies(self.facts))
+                    && Anomaly::TopicLeft { topic, partition: None, period }.applies(self.facts))
         };
         if is_elsewhere && !has_arrived() {
             return Err(format!("topic {topic}, a {}, is in partition {partition:#x}", class.pattern));
@@ -266,11 +266,11 @@ impl<'a> Checker<'a> {
             || self.plan.posts(publish.publisher)
             || mqtt.is_repeated(publish);
         let is_forgotten = || {
-            Excuse::RetryForgotten { partition, period }.applies(self.facts)
-                || Excuse::TopicLeft { topic, partition: Some(partition), period }.applies(self.facts)
+            Anomaly::RetryForgotten { partition, period }.applies(self.facts)
+                || Anomaly::TopicLeft { topic, partition: Some(partition), period }.applies(self.facts)
         };
         (may_be_retried && is_forgotten())
-            || Excuse::ContinuedWithCopy { partition, first: earlier.generation, again: position.generation }
+            || Anomaly::ContinuedWithCopy { partition, first: earlier.generation, again: position.generation }
                 .applies(self.facts)
     }
 }

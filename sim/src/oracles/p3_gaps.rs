@@ -13,7 +13,7 @@ mod reasons;
 mod retention;
 
 use crate::history::{Entry, Facts, Failure, Period, Places, What};
-use crate::oracles::Excuse;
+use crate::oracles::Anomaly;
 use crate::plan::{Plan, StartPlan, Target};
 pub(super) use expiry::earliest_us;
 pub(super) use known::{Known, MessageId};
@@ -368,7 +368,7 @@ impl SubscriptionLog {
     /// generation. That gap is in the parent, whose offsets after the split say nothing about the child's.
     fn gap_covers_undone_child(&self, known: &Known<'_>, child: u32, position: Position) -> bool {
         let period = Period::until(u64::MAX);
-        let was_undone = |partition| Excuse::SplitUndone { partition, period }.applies(known.facts);
+        let was_undone = |partition| Anomaly::SplitUndone { partition, period }.applies(known.facts);
         self.steps.iter().any(|received| {
             let Step::Gap { partition, from, to, .. } = received.step else { return false };
             let ends_generation = (from.generation..to.generation).contains(&position.generation);

@@ -9,7 +9,7 @@
 //! A partition on disk that continues with a copy (D19) has its messages again in the new generation, at the
 //! same offsets.
 
-use super::Excuse;
+use super::Anomaly;
 use super::mqtt::Publishes;
 use crate::history::{Entry, Facts, Failure, Period, PublishId, What};
 use crate::plan::Plan;
@@ -103,16 +103,16 @@ impl<'a> Checker<'a> {
             return false;
         }
         let is_copy = (partition, first.offset) == (later_partition, again.offset)
-            && Excuse::ContinuedWithCopy { partition, first: first.generation, again: again.generation }
+            && Anomaly::ContinuedWithCopy { partition, first: first.generation, again: again.generation }
                 .applies(self.facts);
         let may_be_retried = self.plan.posts(publish.publisher) || self.mqtt.is_repeated(publish);
         let period = Period::new(self.invoked.get(&publish).map_or(0, |(_, at_us)| *at_us), now_us);
         let is_forgotten = || {
-            Excuse::RetryForgotten { partition, period }.applies(self.facts)
-                || Excuse::TopicLeft { topic, partition: Some(partition), period }.applies(self.facts)
+            Anomaly::RetryForgotten { partition, period }.applies(self.facts)
+                || Anomaly::TopicLeft { topic, partition: Some(partition), period }.applies(self.facts)
         };
         // The parent may have split again since, so only one of the two has to be part of the undone split.
-        let was_undone = |partition| Excuse::SplitUndone { partition, period }.applies(self.facts);
+        let was_undone = |partition| Anomaly::SplitUndone { partition, period }.applies(self.facts);
         let is_copy_in_parent = || {
             first.offset == again.offset
                 && first.generation < again.generation

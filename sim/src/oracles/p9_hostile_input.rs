@@ -2,7 +2,7 @@
 //! a known code. Well-behaved clients see no protocol error. Effects on other clients are checked by all
 //! other oracles.
 
-use super::Excuse;
+use super::Anomaly;
 use crate::history::{Entry, Facts, Failure, HostileEnd, Period, What};
 use crate::plan::Plan;
 use multibeam_wire::CloseCode;
@@ -59,15 +59,15 @@ fn check_end(end: &HostileEnd, allowed: Allowed, facts: &Facts, now_us: u64) -> 
         return Err("received an unknown close code");
     }
     let is_turned_away = end.frames == 0 && end.closed;
-    if end.excused || (allowed.turned_away && is_turned_away) {
+    if end.allowed || (allowed.turned_away && is_turned_away) {
         return Ok(());
     }
     let Err(anomaly) = check_close(end, allowed) else { return Ok(()) };
     let node = end.node;
     let period = Period::new(end.began_us, now_us);
-    let is_excused = (is_turned_away && Excuse::SocketRefused { node, period }.applies(facts))
-        || Excuse::ConnectionDisturbed { node, period }.applies(facts);
-    if is_excused { Ok(()) } else { Err(anomaly) }
+    let is_allowed = (is_turned_away && Anomaly::SocketRefused { node, period }.applies(facts))
+        || Anomaly::ConnectionDisturbed { node, period }.applies(facts);
+    if is_allowed { Ok(()) } else { Err(anomaly) }
 }
 
 fn check_close(end: &HostileEnd, allowed: Allowed) -> Result<(), &'static str> {
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn fault_excuses_missing_bye_but_not_invalid_frame() {
+    fn fault_anomalies_missing_bye_but_not_invalid_frame() {
         let facts = Facts::default();
         facts.record(Fact::HostileClientsDisturbed, Period::at(5));
         assert_eq!(check_end(&HostileEnd::default(), Allowed::default(), &facts, 10), Ok(()));

@@ -17,7 +17,7 @@ pub struct ClusterPlan {
     /// Rate of each node's clock, in millionths.
     pub rates_ppm: Vec<u64>,
     /// Adds a node of another cluster that is configured with addresses of this one.
-    pub stranger: bool,
+    pub foreign_node: bool,
     pub heartbeat_ms: u64,
     pub lease_ms: u64,
     /// Silence after which a peer is removed.
@@ -63,7 +63,7 @@ impl ClusterPlan {
             bootstrap: 0,
             start_ms: vec![0],
             rates_ppm: vec![1_000_000],
-            stranger: false,
+            foreign_node: false,
             heartbeat_ms: 100,
             lease_ms: 400,
             silent_after_ms: 350,
@@ -169,9 +169,9 @@ impl ClusterPlan {
         span_ms * 1_000_000_000 / self.rates_ppm.iter().copied().min().unwrap_or(1_000_000)
     }
 
-    /// Number of hosts for nodes, including the stranger's.
+    /// Number of hosts for nodes, including the foreign node's.
     #[must_use]
     pub fn hosts(&self) -> usize {
-        self.nodes + usize::from(self.stranger)
+        self.nodes + usize::from(self.foreign_node)
     }
 }

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 /// One activity of the operator. Each has its own task and its own oracle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Duty {
+pub enum OperatorTask {
     /// Keeps the consoles of the nodes open.
     Console,
     Notices,

@@ -1,15 +1,15 @@
-//! Scenarios: stories that test one feature with clients of their own, and with few faults.
+//! Scenarios: scenarios that test one feature with clients of their own, and with few faults.
 
 use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Scenario {
-    pub story: Story,
+    pub scenario_kind: ScenarioKind,
     pub is_rough: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Story {
+pub enum ScenarioKind {
     Storm,
     Groups,
     Rooms,

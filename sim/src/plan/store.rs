@@ -3,7 +3,7 @@
 use super::{FaultEvent, NodeFault, Plan};
 use multibeam_store::StoreSettings;
 
-use multibeam_store::replica::SweepLimits;
+use multibeam_store::replica::CompactionLimits;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ pub struct StoreKnobs {
     pub block_bytes: usize,
     pub flush_interval_ms: u64,
     pub summary_bytes_min: usize,
-    pub sweep_bytes: usize,
+    pub compaction_bytes: usize,
     pub check_interval_ms: u64,
     /// About this many heads of topics fit into memory, and the others are archived. `None` for the default.
     pub topics_max: Option<usize>,
@@ -31,11 +31,11 @@ impl StoreKnobs {
         Self {
             delay_ms_max,
             journal_bytes: default.journal_bytes,
-            block_bytes: default.sweeps.block_bytes,
+            block_bytes: default.compactions.block_bytes,
             flush_interval_ms: default.flush_interval.as_millis() as u64,
             summary_bytes_min: default.summary_bytes_min,
-            sweep_bytes: default.sweeps.step_bytes,
-            check_interval_ms: default.sweeps.check_interval.as_millis() as u64,
+            compaction_bytes: default.compactions.step_bytes,
+            check_interval_ms: default.compactions.check_interval.as_millis() as u64,
             topics_max: None,
         }
     }
@@ -47,9 +47,9 @@ impl StoreKnobs {
             journal_bytes: self.journal_bytes,
             flush_interval: Duration::from_millis(self.flush_interval_ms),
             summary_bytes_min: self.summary_bytes_min,
-            sweeps: SweepLimits {
+            compactions: CompactionLimits {
                 block_bytes: self.block_bytes,
-                step_bytes: self.sweep_bytes,
+                step_bytes: self.compaction_bytes,
                 displaced_bytes_min: self.block_bytes as u64,
                 check_interval: Duration::from_millis(self.check_interval_ms),
                 purge_interval: Duration::from_millis(self.check_interval_ms),

@@ -36,7 +36,7 @@ pub struct Node {
     pub resolver: Cell<Resolver>,
     up: Cell<bool>,
 
-    /// On a day of maintenance, the stranger's host runs only a duplicate of this node.
+    /// On a day of maintenance, the foreign node's host runs only a duplicate of this node.
     pub(crate) copy_of: Cell<Option<usize>>,
     /// Its volume was restored from a snapshot, so the operator runs `mark-restored` before the next start.
     pub(crate) needs_restore_mark: Cell<bool>,
@@ -58,7 +58,7 @@ pub struct Node {
 }
 
 impl Node {
-    /// The nodes of a plan; none is started. The stranger, a node of another cluster, is the last.
+    /// The nodes of a plan; none is started. The foreign node, a node of another cluster, is the last.
     #[must_use]
     pub fn all(plan: &Plan) -> Vec<Self> {
         let node = |index: usize| {

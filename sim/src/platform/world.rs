@@ -119,7 +119,7 @@ impl World {
         format!("{}:{LINK_PORT}", self.name(node))
     }
 
-    /// Lets the next process on the stranger's host be a duplicate of a node.
+    /// Lets the next process on the foreign node's host be a duplicate of a node.
     pub(crate) fn make_copy(&self, of: usize, with_disk: bool) {
         let copy = &self.nodes[self.plan.cluster.nodes];
         copy.copy_of.set(Some(of));
@@ -165,7 +165,7 @@ impl World {
 
     /// Whether the node belongs to another cluster.
     #[must_use]
-    pub fn is_stranger(&self, node: usize) -> bool {
+    pub fn is_foreign_node(&self, node: usize) -> bool {
         node >= self.plan.cluster.nodes
     }
 

@@ -13,7 +13,7 @@ use crate::clients::Shared;
 use crate::clients::availability::Request;
 use crate::history::Fact;
 use crate::monitors::ClusterMonitor;
-use crate::oracles::excuses::SERVED_WITHIN_MS;
+use crate::oracles::anomalies::SERVED_WITHIN_MS;
 use crate::plan::{FaultEvent, PlanKind};
 use crate::plan::{LastingFault, LastingKind, NodeFault};
 use crate::platform::World;

@@ -6,7 +6,7 @@ use crate::clients::Shared;
 use crate::clients::workload::connector::host_of;
 use crate::history::{Fact, Period};
 use crate::monitors::cluster::{ClusterMonitor, ISOLATED_WITHIN_MS};
-use crate::oracles::excuses::SERVED_WITHIN_MS;
+use crate::oracles::anomalies::SERVED_WITHIN_MS;
 use crate::platform::{Phase, World};
 use crate::run::Schedule;
 use multibeam_client::{ConnectionError, State, Status};

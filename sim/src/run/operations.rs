@@ -20,8 +20,8 @@ const RETENTION_PAUSE: Duration = Duration::from_secs(2);
 /// The raised limits are this many times those of the plan.
 const RETENTION_FACTOR: u32 = 3;
 
-/// The topics of the stories, whose classes change like those of the workload.
-const STORY_TOPICS: [&str; 3] = ["ledger.1", "plant.d1.data", "room.1"];
+/// The topics of the scenarios, whose classes change like those of the workload.
+const SCENARIO_TOPICS: [&str; 3] = ["ledger.1", "plant.d1.data", "room.1"];
 
 /// Lets a node change the class of a topic. `topic` is an index that wraps around.
 pub(super) fn change_classes(world: &Rc<World>, node: usize, topic: usize, change: ClassChange) {
@@ -35,7 +35,7 @@ pub(super) fn change_classes(world: &Rc<World>, node: usize, topic: usize, chang
     }
     // The topics that every session receives have to stay in their class.
     let movable = plan.workload.topics.iter().enumerate().filter(|(topic, _)| !plan.class(*topic).on_connect);
-    let names: Vec<&str> = movable.map(|(_, name)| name.as_str()).chain(STORY_TOPICS).collect();
+    let names: Vec<&str> = movable.map(|(_, name)| name.as_str()).chain(SCENARIO_TOPICS).collect();
     let topic = names[topic % names.len()].to_owned();
     if plan.edits_classes {
         world.history.note(Fact::ClassChangeRequested);
@@ -72,7 +72,7 @@ async fn request_change(world: Rc<World>, cluster: Cluster<SimPlatform>, topic: 
 pub(super) async fn vary_retention(world: Rc<World>, node: usize, cluster: Cluster<SimPlatform>) {
     while world.plan.varies_retention() && world.phase.get() < Phase::Healing {
         tokio::time::sleep(RETRY).await;
-        let is_up = |other: &usize| world.nodes[*other].is_up() && !world.is_stranger(*other);
+        let is_up = |other: &usize| world.nodes[*other].is_up() && !world.is_foreign_node(*other);
         let up: Vec<usize> = (0..world.plan.cluster.nodes).filter(is_up).collect();
         let is_due = up.first() == Some(&node) && up.len() < world.plan.cluster.nodes;
         let Some(classes) = cluster.metadata().classes().cloned().filter(|_| is_due) else { continue };

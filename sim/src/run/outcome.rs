@@ -31,8 +31,8 @@ pub struct Outcome {
     pub hits: BTreeMap<String, u64>,
     /// Occurrences of rare states.
     pub rare: BTreeMap<String, u64>,
-    /// How often each excuse was used.
-    pub excuses: BTreeMap<String, u64>,
+    /// How often each allowed anomaly was used.
+    pub anomalies: BTreeMap<String, u64>,
     /// Other statistics of the nodes.
     pub counts: BTreeMap<String, u64>,
     /// The first is the most specific one.
@@ -104,7 +104,7 @@ impl Outcome {
             simulated_ms: world.history.step_us.get() / 1000,
             deliveries: shared.progress.deliveries.get(),
             proxied: shared.progress.proxied.get(),
-            excuses: world
+            anomalies: world
                 .history
                 .facts
                 .uses()

@@ -5,8 +5,8 @@ use super::operations;
 use crate::clients::{operator, scenarios};
 use crate::history::Period;
 use crate::monitors::Monitors;
-use crate::oracles::Excuse;
-use crate::plan::{CLIENT_PORT, Duty, LINK_PORT, NodeFault, at_port};
+use crate::oracles::Anomaly;
+use crate::plan::{CLIENT_PORT, LINK_PORT, NodeFault, OperatorTask, at_port};
 use crate::platform::{SimPlatform, World};
 use multibeam_model::class::ClassSet;
 use multibeam_node::config::{Backend, ClusterSettings, LinkTlsFiles, LinkTlsText, NodeConfig};
@@ -19,7 +19,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// One certificate for the stranger and the seven nodes that a seed can have. Its key is Ed25519, whose
+/// One certificate for the foreign node and the seven nodes that a seed can have. Its key is Ed25519, whose
 /// signatures always have the same length. It expires 20 days after the start of a run, so that the nodes
 /// warn of that.
 const LINK_TLS: LinkTlsText = LinkTlsText {
@@ -36,7 +36,7 @@ pub(super) async fn run(world: Rc<World>, monitors: Rc<Monitors>, node: usize) -
     if world.plan.rehearsal.is_some() && !own.is_up() {
         return std::future::pending().await;
     }
-    if world.is_stranger(node) && !world.plan.routine.is_empty() {
+    if world.is_foreign_node(node) && !world.plan.routine.is_empty() {
         return run_copy(&world, node).await;
     }
     if own.incarnations.borrow().is_empty() {
@@ -57,7 +57,7 @@ pub(super) async fn run(world: Rc<World>, monitors: Rc<Monitors>, node: usize) -
         own.needs_restore_mark.set(!is_marked && own.disk(MESSAGES_FILE).is_failing());
     }
     let bootstrapped = Rc::clone(&own.bootstrapped);
-    let is_first = node == world.plan.cluster.bootstrap || world.is_stranger(node);
+    let is_first = node == world.plan.cluster.bootstrap || world.is_foreign_node(node);
     let bootstraps = world.plan.cluster.nodes > 1 && !bootstrapped.get() && is_first;
     let shared = Rc::clone(&world);
     let ready = Rc::clone(&incarnation);
@@ -83,8 +83,8 @@ pub(super) async fn run(world: Rc<World>, monitors: Rc<Monitors>, node: usize) -
         world.note_crash();
     }
     // Only a wrong clock, a disk that went back or a recovery is a reason to give up the messages in memory.
-    let excuse = Excuse::IdentityOutdated { node, period: Period::until(world.time_us()) };
-    if matches!(result, Err(RunError::Restart)) && excuse.applies(&world.history.facts) {
+    let anomaly = Anomaly::IdentityOutdated { node, period: Period::until(world.time_us()) };
+    if matches!(result, Err(RunError::Restart)) && anomaly.applies(&world.history.facts) {
         world.log(world.time_us() / 1000, &format!("{} restarts itself", own.name));
         incarnation.exit_expected.set(true);
     }
@@ -129,7 +129,7 @@ fn config(world: &World, node: usize) -> NodeConfig {
     if plan.has_rooms {
         scenarios::configure_rooms(&mut config);
     }
-    if plan.operator.contains(&Duty::Logins) {
+    if plan.operator.contains(&OperatorTask::Logins) {
         let cache = Duration::from_secs(2);
         config.auth.backend = Some(Backend { url: "http://backend/login".to_owned(), ca: None, cache });
         config.auth.policy.asks_backend = true;
@@ -146,7 +146,7 @@ fn config(world: &World, node: usize) -> NodeConfig {
     if let Some(scenario) = plan.scenario {
         scenarios::configure(scenario, &mut config);
     }
-    if plan.operator.contains(&Duty::Reloads) {
+    if plan.operator.contains(&OperatorTask::Reloads) {
         operator::add_reload_source(&mut config);
     }
     config
@@ -163,7 +163,7 @@ fn set_addresses(world: &World, node: usize, cluster: &mut ClusterSettings) {
         // A node without a name has the id that its address would give as a name.
         cluster.name = Some(world.link_address(original));
         cluster.initial_voters = voters(plan.first_voters);
-    } else if world.is_stranger(node) {
+    } else if world.is_foreign_node(node) {
         cluster.initial_voters = vec![world.link_address(node)];
         // Only after its own bootstrap: before, it could join this cluster legitimately.
         let bootstrapped = world.nodes[node].incarnations.borrow().len() > 1;

@@ -7,7 +7,7 @@
 use super::Schedule;
 
 use crate::monitors::is_available;
-use crate::oracles::excuses::SERVED_WITHIN_MS;
+use crate::oracles::anomalies::SERVED_WITHIN_MS;
 use crate::oracles::p14_production::ORACLE;
 use crate::plan::{ClientFault, FaultEvent, NodeFault, Plan, Procedure};
 use crate::platform::{SimPlatform, World};
@@ -295,11 +295,11 @@ impl Routine {
             Step::ExpectNeeded(node) => self.expect_needed(node),
             Step::StartCopy { of, with_disk } => {
                 world.make_copy(of, with_disk);
-                schedule.restart_stranger(sim, now_ms);
+                schedule.restart_foreign_node(sim, now_ms);
             }
             Step::StopCopy => {
                 world.nodes[world.plan.cluster.nodes].copy_of.set(None);
-                schedule.restart_stranger(sim, now_ms);
+                schedule.restart_foreign_node(sim, now_ms);
             }
 
             Step::Sleep { for_ms } => return now_ms - self.began_ms >= for_ms,

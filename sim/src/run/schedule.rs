@@ -22,8 +22,8 @@ use std::rc::Rc;
 use std::time::Duration;
 use turmoil::Sim;
 
-/// When the stranger has bootstrapped its own cluster and is restarted with addresses of this one.
-const STRANGER_MS: u64 = 1_000;
+/// When the foreign node has bootstrapped its own cluster and is restarted with addresses of this one.
+const FOREIGN_NODE_MS: u64 = 1_000;
 
 /// Probability that a call finds no descriptor during `NoDescriptors`, in 1/65,536.
 const NO_DESCRIPTORS: u16 = 60_000;
@@ -81,8 +81,8 @@ pub(crate) struct Schedule {
     next: usize,
     /// How much later than planned each fault begins. It is `None` until the cluster has formed.
     delay_ms: Option<u64>,
-    /// The stranger, until it is restarted.
-    stranger: Option<usize>,
+    /// The foreign node, until it is restarted.
+    foreign_node: Option<usize>,
     undo: BTreeMap<(u64, usize), Undo>,
     numbers: usize,
     network: NetworkFaults,
@@ -116,7 +116,7 @@ impl Schedule {
             next: 0,
             delay_ms: (cluster.nodes == 1).then_some(0),
             undo: BTreeMap::new(),
-            stranger: (cluster.stranger && world.plan.routine.is_empty()).then_some(cluster.nodes),
+            foreign_node: (cluster.foreign_node && world.plan.routine.is_empty()).then_some(cluster.nodes),
             numbers: 0,
             network: NetworkFaults::default(),
             down: [false; CLIENT_HOSTS.len()],
@@ -157,10 +157,10 @@ impl Schedule {
             }
             self.end(sim, undo, now_ms);
         }
-        if now_ms >= STRANGER_MS
-            && let Some(stranger) = self.stranger.take()
+        if now_ms >= FOREIGN_NODE_MS
+            && let Some(foreign_node) = self.foreign_node.take()
         {
-            self.kill(sim, stranger, false, now_ms + 100);
+            self.kill(sim, foreign_node, false, now_ms + 100);
         }
         while let Some((at, fault)) = self.world.plan.faults.get(self.next).copied() {
             if self.delay_ms.is_none_or(|delay_ms| at + delay_ms > now_ms) {
@@ -224,8 +224,8 @@ impl Schedule {
         self.end(sim, Undo::RepairDisk(node), now_ms);
     }
 
-    /// Ends the process on the stranger's host, and starts the next one.
-    pub(super) fn restart_stranger(&mut self, sim: &mut Sim<'_>, now_ms: u64) {
+    /// Ends the process on the foreign node's host, and starts the next one.
+    pub(super) fn restart_foreign_node(&mut self, sim: &mut Sim<'_>, now_ms: u64) {
         self.kill(sim, self.world.plan.cluster.nodes, false, now_ms);
     }
 
@@ -302,7 +302,7 @@ impl Schedule {
 
     /// A process that has never resolved a name can't dial any node. It is the one to be removed, unless the
     /// others have no majority without it.
-    fn excuse_start_without_names(&mut self, node: usize) {
+    fn anomaly_start_without_names(&mut self, node: usize) {
         let is_repair = |undo: &Undo| matches!(undo, Undo::RepairResolver(of) if *of == node);
         let Some((&(until_ms, _), _)) = self.undo.iter().rfind(|(_, undo)| is_repair(undo)) else { return };
         if self.world.has_majority(|other| other != node && self.is_up(other)) {
@@ -389,8 +389,9 @@ impl Schedule {
                 return None;
             }
         }
-        cut_off_node
-            .filter(|node| !self.world.is_stranger(*node) && self.world.has_majority(|other| other != *node))
+        cut_off_node.filter(|node| {
+            !self.world.is_foreign_node(*node) && self.world.has_majority(|other| other != *node)
+        })
     }
 
     /// Since when clients can reach the node, as far as the network and the client hosts are concerned.
@@ -618,7 +619,7 @@ impl Schedule {
                 if without_power {
                     self.cut_power(sim, node, false);
                 }
-                self.excuse_start_without_names(node);
+                self.anomaly_start_without_names(node);
                 world.log(now_ms, &format!("{} starts", world.name(node)));
                 world.nodes[node].set_up(true);
                 world.history.note(Fact::HostileClientsDisturbed);

@@ -1,4 +1,4 @@
-//! [`Backlogs`]: decides which backlogs of one census are protected, and marks their logs.
+//! [`Backlogs`]: decides which backlogs of one backlog scan are protected, and marks their logs.
 //!
 //! A *backlog* is all that the topics of a subscription hold after its cursor. Each user's backlogs are
 //! sorted by size, and all are admitted in the order of these running totals while they fit into half of both
@@ -27,7 +27,7 @@ const STEP: usize = 16;
 
 /// The filters of one user may examine each topic of the shard this often, beside one step each. That
 /// suffices for a group with all its lanes. The user's further backlogs are not protected, so that it can't
-/// delay the census of others for long.
+/// delay the backlog scan of others for long.
 const PASSES_PER_USER: usize = 32;
 
 /// The memory of a backlog without its name, with its entry in [`Backlogs::ids`], and that for each user who
@@ -35,19 +35,19 @@ const PASSES_PER_USER: usize = 32;
 const BACKLOG_BYTES: usize = 176;
 const READER_BYTES: usize = 64;
 
-/// A census takes at most one part in this many of the budget for topics, which suffices for a backlog in
-/// each topic that it can protect.
+/// A backlog scan takes at most one part in this many of the budget for topics, which suffices for a backlog
+/// in each topic that it can protect.
 const MEMORY_PART: usize = 2;
 
 /// A backlog within this part of the budgets is marked as soon as it is admitted. Larger ones wait for the
-/// end of the census.
+/// end of the backlog scan.
 const SMALL_PART: usize = 64;
 
 /// Those early marks may add this part of the budgets to the former ones, which is what a shard stores
-/// between two censuses.
+/// between two backlog scans.
 const EARLY_PART: usize = super::STORED_PART;
 
-/// The backlogs that one census has not protected.
+/// The backlogs that one backlog scan has not protected.
 #[derive(Clone, Debug)]
 pub struct UnprotectedBacklogs {
     pub count: u64,
@@ -82,9 +82,9 @@ pub(super) struct Backlogs {
     walk: Option<Walk>,
     /// What is left of the halves of the budgets.
     free: StoredBytes,
-    /// What may still be marked before the end of the census.
+    /// What may still be marked before the end of the backlog scan.
     free_early: StoredBytes,
-    /// When the census began.
+    /// When the backlog scan began.
     began_at: Time,
     refused: Option<UnprotectedBacklogs>,
     /// The topics of the present step. It is kept only for its memory.
@@ -169,7 +169,7 @@ impl Backlogs {
     /// Adds the backlog of one queued cursor, unless it is plainly empty. Returns false if no cursor was
     /// queued.
     ///
-    /// The backlog is refused if its user has used up its share of the memory of the census.
+    /// The backlog is refused if its user has used up its share of the memory of the backlog scan.
     pub(super) fn add_next(&mut self, logs: &Logs, turn: &mut Turn) -> bool {
         let Some((user, cursor, end)) = self.incoming.pop() else { return false };
         // This looks only at the first few topics of the cursor. `rest` is set if there are more.
@@ -281,7 +281,7 @@ impl Backlogs {
             walk.bytes.topics += bytes.topics;
             if walk.purpose == Purpose::Admit && !mutations::on(Mutation::OwedNotMarked) {
                 // This only notes the messages. They get their mark early if the backlog is small, and
-                // otherwise at the end of the census.
+                // otherwise at the end of the backlog scan.
                 logs.admit_after(slot, *position);
                 if is_small {
                     let added = logs.mark_early(slot, *position, self.free_early, self.began_at);

@@ -95,7 +95,7 @@ impl Scan {
                     if page.replay.is_some() {
                         debug!(
                             partition = self.partitions.last().map(tracing::field::display),
-                            "census gives up a partition whose records outrun it"
+                            "backlog scan gives up a partition whose records outrun it"
                         );
                     }
                     self.is_complete &= page.replay.is_none();
@@ -109,7 +109,7 @@ impl Scan {
                 }
                 debug!(
                     partition = self.partitions.last().map(tracing::field::display),
-                    "census skips a partition that is unavailable"
+                    "backlog scan skips a partition that is unavailable"
                 );
                 self.is_complete = false;
                 self.next_partition(turn.now);
@@ -119,7 +119,7 @@ impl Scan {
             return Scanned::Record(record);
         }
         match self.partitions.last() {
-            // The class of the records was split. The switch makes another census due, which reads the
+            // The class of the records was split. The switch makes another backlog scan due, which reads the
             // children.
             Some(partition) if !turn.config.classes.contains(*partition) => {
                 Scanned::End { is_complete: false }

@@ -16,7 +16,7 @@ use crate::stats::Stat;
 use crate::turn::work;
 use multibeam_model::identity::UserId;
 use multibeam_model::{ConnectionId, Time};
-use multibeam_token::{Policy, Proof, Proofs};
+use multibeam_token::{AuthMethod, AuthMethods, Policy};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use tracing::debug;
 
@@ -167,8 +167,10 @@ impl Clients<'_> {
             return false;
         };
         let name = login.name();
-        let proofs = Proofs::NONE.with(Proof::Password).with_if(Proof::Certificate, certificate.is_some());
-        if self.turn.config.access.policy.check_proofs(*required, proofs).is_err() {
+        let auth_methods = AuthMethods::NONE
+            .with(AuthMethod::Password)
+            .with_if(AuthMethod::Certificate, certificate.is_some());
+        if self.turn.config.access.policy.check_auth_methods(*required, auth_methods).is_err() {
             // A client without the certificate must not be able to try out passwords.
             self.state.take_login_step(id.slot);
             self.state.set_login_step(id.slot, LoginStep::Answered { name, result: LoginResult::Denied });

@@ -4,8 +4,8 @@
 //! A client may have a certificate, and besides that either a token or a login. The token or login names the
 //! user. The certificate does so only if the client has neither.
 //!
-//! A *login* is a password or a cookie, which another thread has to check. A *proof* is a kind of credential
-//! that a listener can require.
+//! A *login* is a password or a cookie, which another thread has to check. A *authentication method* is a
+//! kind of credential that a listener can require.
 
 use super::admission::Credentials;
 use super::{Clients, ClientsState, Phase};
@@ -13,14 +13,16 @@ use crate::commands::login::{Login, LoginResult};
 use crate::turn::work;
 use multibeam_model::ids::ClientSlot;
 use multibeam_model::{ConnectionId, Time};
-use multibeam_token::{Authorization, CertificateChain, Proof, Proofs, Token, TokenError, UserLogin};
+use multibeam_token::{
+    AuthMethod, AuthMethods, Authorization, CertificateChain, Token, TokenError, UserLogin,
+};
 use smol_str::SmolStr;
 
 /// Most clients have only a token, and need none of this.
 #[derive(Debug, Default)]
 pub(super) struct Presented {
     /// What the listener of the client requires.
-    pub(super) required: Proofs,
+    pub(super) required: AuthMethods,
     /// Its origin is only allowed with a token that the client presents itself.
     needs_own_token: bool,
     /// The common name and the chain.
@@ -49,7 +51,7 @@ impl ClientsState {
         Some(self.presented.entry(id.slot).or_default())
     }
 
-    pub fn set_required_proofs(&mut self, id: ConnectionId, required: Proofs) {
+    pub fn set_required_auth_methods(&mut self, id: ConnectionId, required: AuthMethods) {
         if !required.is_empty()
             && let Some(presented) = self.presented_mut(id)
         {
@@ -106,7 +108,7 @@ impl Clients<'_> {
     pub(crate) fn is_token(&self, id: ConnectionId, password: &str) -> bool {
         let policy = &self.turn.config.access.policy;
         let presented = self.state.presented.get(&id.slot);
-        if presented.is_some_and(|presented| presented.required.has(Proof::Password)) {
+        if presented.is_some_and(|presented| presented.required.has(AuthMethod::Password)) {
             return false;
         }
         // Some devices with a certificate always send a password too.
@@ -124,7 +126,7 @@ impl Clients<'_> {
             return;
         }
         let Some(presented) = self.state.presented_mut(id) else { return };
-        let is_wanted = presented.required.is_empty() || presented.required.has(Proof::Password);
+        let is_wanted = presented.required.is_empty() || presented.required.has(AuthMethod::Password);
         // A handshake that is repeated after a stall offers its login again, which must not restart the
         // check.
         if !is_wanted || matches!(presented.login, Some(LoginStep::Sent { .. } | LoginStep::Answered { .. }))
@@ -165,13 +167,13 @@ impl Clients<'_> {
         if needs_own_token && (!has_token || answer.is_some()) {
             return Err(TokenError::NeededForOrigin);
         }
-        let proofs = Proofs::NONE
-            .with_if(Proof::Certificate, certificate.is_some())
-            .with_if(Proof::Password, answer.is_some())
-            .with_if(Proof::Token, has_token);
+        let auth_methods = AuthMethods::NONE
+            .with_if(AuthMethod::Certificate, certificate.is_some())
+            .with_if(AuthMethod::Password, answer.is_some())
+            .with_if(AuthMethod::Token, has_token);
         // This only checks which kinds of credentials are present. Their validity is checked below.
-        policy.check_proofs(required, proofs)?;
-        if proofs.is_empty() {
+        policy.check_auth_methods(required, auth_methods)?;
+        if auth_methods.is_empty() {
             return self.check_anonymous(id).map(|()| None);
         }
 

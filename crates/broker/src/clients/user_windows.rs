@@ -12,8 +12,8 @@
 //! wait in their sockets, and not in queues in which they would pass their deadlines. If even one publish of
 //! each user is too much, the users take turns ([`Turns`]).
 //!
-//! The windows do not decide the order. The intake of the home shard decides which user is served next, see
-//! `partition/intake.rs`.
+//! The windows do not decide the order. The publish queue of the home shard decides which user is served
+//! next, see `partition/publish_queue.rs`.
 
 use super::UserWindow;
 use multibeam_model::budget::{Budget, Shares};

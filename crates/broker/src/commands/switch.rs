@@ -42,7 +42,7 @@ pub struct ReroutedPublish {
     pub(crate) attempt: Attempt,
     /// When the publisher's shard read it.
     pub(crate) accepted_at: Time,
-    /// Whether it still has to wait for its user's turn in the intake.
+    /// Whether it still has to wait for its user's turn in the publish queue.
     pub(crate) is_expensive: bool,
 }
 

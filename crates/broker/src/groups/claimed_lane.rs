@@ -9,7 +9,7 @@ use super::lane_key::LaneKey;
 use super::progress::{HeldProgress, LaneProgress};
 use super::{GroupKey, HAND_OVER_EACH, Member, SAVE_EACH, progress_topic};
 use crate::numbers::DeliveryNumber;
-use crate::records::{ClaimId, News, Records, Urgency, is_disk_fault};
+use crate::records::{ClaimEvent, ClaimId, Records, Urgency, is_disk_fault};
 use crate::services::Services;
 use crate::subscription::outgoing::{SentKind, SentToMember};
 use crate::turn::{Turn, work};
@@ -205,16 +205,16 @@ impl ClaimedLane {
         }
     }
 
-    /// Handles the news of its claim. Returns whether the lane has to be checked.
-    pub(super) fn handle_news(
+    /// Handles the event of its claim. Returns whether the lane has to be checked.
+    pub(super) fn handle_event(
         &mut self,
         id: ClaimId,
-        news: News,
+        claim_event: ClaimEvent,
         records: &mut Records<HeldProgress>,
         turn: &Turn,
     ) -> bool {
-        match news {
-            News::Opened(generation) if self.ownership == Ownership::Claiming(id) => {
+        match claim_event {
+            ClaimEvent::Opened(generation) if self.ownership == Ownership::Claiming(id) => {
                 let stored = &records.holder(id).expect("a claim with news exists").progress;
                 let found = stored.position;
                 if found >= self.progress {
@@ -229,25 +229,25 @@ impl ClaimedLane {
                 self.stored_version = 0;
                 self.renew_at = turn.now + turn.config.group_expiry / RENEWALS;
             }
-            News::Saved(version) => {
+            ClaimEvent::Saved(version) => {
                 self.stored_version = version;
                 self.waits_since = None;
                 // Only a new lane waits for a save, see `acquire_lane`.
                 return self.is_new;
             }
             // Another shard has probably taken the record, which a write will show.
-            News::Wanted => {
+            ClaimEvent::Wanted => {
                 records.verify(id);
                 return false;
             }
             // Another shard has the record, or it was lost. The next check revokes the consumer.
-            News::Lost => self.ownership = Ownership::Ending,
+            ClaimEvent::Lost => self.ownership = Ownership::Ending,
             // Another shard has won the race for the record, so the next claim comes after a pause.
-            News::Outrun => {
+            ClaimEvent::Outrun => {
                 self.ownership = Ownership::Ending;
                 self.paused_until = turn.now + RETRY;
             }
-            News::Refused(code) => {
+            ClaimEvent::Refused(code) => {
                 // The last save is not stored, so it has to be repeated after the pause.
                 self.saving = None;
                 // The entries of `done` have made the record grow. Leaving them out only makes a later
@@ -256,17 +256,17 @@ impl ClaimedLane {
                 self.paused_until = turn.now + RETRY;
                 self.refusal = Some(code);
             }
-            News::Done => {
+            ClaimEvent::Done => {
                 records.remove(id);
                 self.ownership = Ownership::Unclaimed;
             }
-            // A claim may open after the lane was released. The other news do not concern groups.
-            News::Opened(_)
-            | News::Adopted
-            | News::Taken
-            | News::Published
-            | News::Dropped
-            | News::Cancelled => return false,
+            // A claim may open after the lane was released. The other event do not concern groups.
+            ClaimEvent::Opened(_)
+            | ClaimEvent::Adopted
+            | ClaimEvent::Taken
+            | ClaimEvent::Published
+            | ClaimEvent::Dropped
+            | ClaimEvent::Cancelled => return false,
         }
         true
     }
@@ -347,8 +347,8 @@ struct History {
 }
 
 impl Services<'_> {
-    /// Takes the next steps for a lane. Returns when it has to be checked again, unless the news of its claim
-    /// will cause that.
+    /// Takes the next steps for a lane. Returns when it has to be checked again, unless the event of its
+    /// claim will cause that.
     ///
     /// It moves the progress over what is acknowledged and saves it, and then revokes, acquires or releases
     /// the lane as the assignment demands.
@@ -421,7 +421,7 @@ impl Services<'_> {
 
     /// Takes the next step towards giving a lane to a member: it claims the record, gives a new lane its
     /// first progress, and starts the consumer. Returns when it has to be checked again, or `None` if it
-    /// waits for news or for a watch.
+    /// waits for event or for a watch.
     fn acquire_lane(&mut self, key: &GroupKey, lane: LaneKey, member: Member, now: Time) -> Option<Duration> {
         let groups = &mut self.state.groups;
         let group = groups.all.get_mut(key).expect("the group exists");
@@ -444,7 +444,7 @@ impl Services<'_> {
                     Ownership::Claiming(groups.records.claim(held, group.payer, patience, self.turn));
                 None
             }
-            // The news of the claim cause the next check.
+            // The event of the claim cause the next check.
             Ownership::Claiming(_) | Ownership::Ending => None,
             Ownership::Owned(id, generation) if claim.progress.is_none() => {
                 self.find_first_progress(key, lane, id, generation)
@@ -552,7 +552,7 @@ impl Services<'_> {
                 groups.records.close(id, Urgency::Urgent, |held| held.advance(claim.progress));
                 claim.ownership = Ownership::Ending;
             }
-            // The lane is removed after `News::Done`, which has to find it.
+            // The lane is removed after `ClaimEvent::Done`, which has to find it.
             Ownership::Ending => {}
         }
     }

@@ -1,8 +1,8 @@
 //! [`Ages`]: decides when a message in memory stops being young, by its age or by the traffic after it (K1).
 //!
 //! A full node evicts old messages before young ones. A message is *young* for the burst time of its class,
-//! and until a *census* has seen it. A census reads all stored sessions and groups, and marks the messages
-//! that they still need.
+//! and until a *backlog scan* has seen it. A backlog scan reads all stored sessions and groups, and marks the
+//! messages that they still need.
 
 use multibeam_model::Time;
 use multibeam_model::class::{ClassId, ClassSet};
@@ -22,8 +22,8 @@ pub(super) struct Ages {
     now: Time,
     /// The last result of [`Ages::next_stamp`].
     last_stamp: Time,
-    /// When the last complete census began.
-    census_began_at: Time,
+    /// When the last complete backlog scan began.
+    backlog_scan_began_at: Time,
     traffic: BTreeMap<ClassId, Traffic>,
     /// The bytes of all messages that were stored since the start, other than in caches.
     stored_bytes: u64,
@@ -49,8 +49,8 @@ impl Ages {
         self.now
     }
 
-    pub(super) const fn handle_census(&mut self, began_at: Time) {
-        self.census_began_at = began_at;
+    pub(super) const fn handle_backlog_scan(&mut self, began_at: Time) {
+        self.backlog_scan_began_at = began_at;
     }
 
     pub(super) fn remove_unknown(&mut self, classes: &ClassSet) {
@@ -90,9 +90,9 @@ impl Ages {
     pub(super) fn old_before(&self, class: ClassId, classes: &ClassSet) -> Time {
         let before = |time: Time, span: Duration| Time(time.0.saturating_sub(span.as_micros() as u64));
         let past_burst_before = before(self.now, classes.class(class).retain.burst);
-        // A later message may be owed to a subscription that was not stored yet when the last census read the
-        // sessions.
-        let seen_by_census_before = before(self.census_began_at, SAVED_WITHIN);
-        past_burst_before.min(seen_by_census_before)
+        // A later message may be owed to a subscription that was not stored yet when the last backlog scan
+        // read the sessions.
+        let seen_by_backlog_scan_before = before(self.backlog_scan_began_at, SAVED_WITHIN);
+        past_burst_before.min(seen_by_backlog_scan_before)
     }
 }

@@ -102,7 +102,7 @@ impl StoredBytes {
 
 impl Logs {
     pub fn refresh_stats(&self, stats: &mut Stats) {
-        // The overdraft is reported as part of the loan.
+        // The temporary limit is reported as part of the loan.
         let overdrawn = self.overdrawn();
         stats.refresh(self.fullness());
         stats.refresh([
@@ -129,7 +129,8 @@ impl Logs {
         let values_max = self.budgets.values + self.borrowable.values;
         let sessions_max = self.budgets.sessions + self.borrowable.sessions;
         let [values, sessions, groups] = self.values.budgets_used();
-        // A census protects owed messages up to half of each budget, so that half counts as 100 percent.
+        // A backlog scan protects owed messages up to half of each budget, so that half counts as 100
+        // percent.
         let owed_topics = percent(self.idle.bytes_of(PoolKind::Owed), topics_max / 2);
         [
             (Stat::MessagesPercent, percent(self.message_bytes(), messages_max)),

@@ -73,7 +73,7 @@ impl TopicLog {
             Kept::ForUsers | Kept::ForNodes => (PoolKind::Young, 0),
         };
         // If too many topics are owed, the newest lose their marks. An old one would be evicted at once,
-        // whereas a new one lasts until a census has decided which backlogs fit.
+        // whereas a new one lasts until a backlog scan has decided which backlogs fit.
         let rank = if kind == PoolKind::Owed { Item::rank_by_youth } else { Item::rank_by_age };
         Item {
             pool: PoolId { kind, class: self.partition.class },
@@ -171,8 +171,8 @@ impl Logs {
     fn charge_as_idle(&mut self, slot: LogSlot) {
         let log = &self[slot];
         let kind = log.idle_pool(PoolKind::Young);
-        // This total decides when the next census is due, and a cache has nothing that a census could
-        // protect.
+        // This total decides when the next backlog scan is due, and a cache has nothing that a backlog scan
+        // could protect.
         if kind != PoolKind::Cache {
             self.idle_bytes_added += log.home_bytes();
         }

@@ -8,7 +8,7 @@
 //! After the switch, the loan is *repaid*: the logs and values of the children move to their usual budgets. A
 //! parent is often on another shard, and drops its topics within a fraction of [`REPAID_AFTER`], so that time
 //! stands in for a message from there. What those budgets can't hold becomes an
-//! [overdraft](super::overdraft), so a repayment evicts nothing.
+//! [temporary limit](super::temporary_limit), so a repayment evicts nothing.
 
 use super::Logs;
 use super::budgets::StoredBytes;
@@ -79,7 +79,7 @@ impl Loan {
 }
 
 impl Logs {
-    /// The memory of the messages, topics and last values that are on loan, including the overdraft.
+    /// The memory of the messages, topics and last values that are on loan, including the temporary limit.
     pub fn loan_bytes(&self) -> usize {
         let overdrawn = self.overdrawn();
         self.unbudgeted_bytes() + overdrawn.messages + overdrawn.topics + overdrawn.values

@@ -1,8 +1,8 @@
 //! Marks: the first offset of a topic log that a stored session or a group has not acknowledged (K2).
 //!
-//! The messages from the mark on are *owed*, and are evicted last. A *census* sets the marks: it reads all
-//! stored sessions and groups, and *admits* their backlogs as far as half of each budget allows, see
-//! `services/census.rs`. Marks only change the order of eviction, so a gap never depends on one.
+//! The messages from the mark on are *owed*, and are evicted last. A *backlog scan* sets the marks: it reads
+//! all stored sessions and groups, and *admits* their backlogs as far as half of each budget allows, see
+//! `services/backlog_scan.rs`. Marks only change the order of eviction, so a gap never depends on one.
 
 use super::Logs;
 use super::budgets::StoredBytes;
@@ -21,12 +21,12 @@ use tracing::debug;
 /// It is after every message, so the lower of two marks is the one that protects more.
 const UNMARKED: Offset = Offset(u64::MAX);
 
-/// The marks of one log. The present one stays in force until the census has found all backlogs.
+/// The marks of one log. The present one stays in force until the backlog scan has found all backlogs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Marks {
     /// The mark that eviction respects.
     present: Offset,
-    /// What the running census has found so far.
+    /// What the running backlog scan has found so far.
     next: Offset,
 }
 
@@ -108,14 +108,14 @@ impl Logs {
         TopicSearch { examined, rest: topics.next().map(|(topic, _)| topic.clone()) }
     }
 
-    /// The memory that the messages of a log after `cursor` need, without what the running census has
+    /// The memory that the messages of a log after `cursor` need, without what the running backlog scan has
     /// admitted already.
     pub(crate) fn unadmitted_after(&self, slot: LogSlot, cursor: Position) -> StoredBytes {
         self[slot].bytes_before_mark(cursor, self[slot].marks().next)
     }
 
-    /// Records that the running census has admitted the messages of a log after `cursor`. They get their mark
-    /// from [`Logs::mark_early`] or [`Logs::settle_mark`].
+    /// Records that the running backlog scan has admitted the messages of a log after `cursor`. They get
+    /// their mark from [`Logs::mark_early`] or [`Logs::settle_mark`].
     pub fn admit_after(&mut self, slot: LogSlot, cursor: Position) {
         let log = &self[slot];
         // The log needs no mark if the cursor has passed all its messages.
@@ -124,20 +124,20 @@ impl Logs {
         self.set_marks(slot, Marks { next: marks.next.min(first), ..marks });
     }
 
-    /// Marks the admitted messages of a log after `cursor` before the census has ended, if that adds no more
-    /// than `free` to what is owed. Returns what it has added. It marks nothing if the partition has been
-    /// copied from a snapshot since `census_began_at`.
+    /// Marks the admitted messages of a log after `cursor` before the backlog scan has ended, if that adds no
+    /// more than `free` to what is owed. Returns what it has added. It marks nothing if the partition has
+    /// been copied from a snapshot since `backlog_scan_began_at`.
     pub(crate) fn mark_early(
         &mut self,
         slot: LogSlot,
         cursor: Position,
         free: StoredBytes,
-        census_began_at: Time,
+        backlog_scan_began_at: Time,
     ) -> StoredBytes {
         let log = &self[slot];
         let added = log.bytes_before_mark(cursor, log.marks().present);
         match log.offset(log.index_after(cursor)) {
-            Some(first) if added.is_within(free) && self.is_copy_finished(slot, census_began_at) => {
+            Some(first) if added.is_within(free) && self.is_copy_finished(slot, backlog_scan_began_at) => {
                 self.mark_from(slot, first);
                 added
             }
@@ -149,41 +149,41 @@ impl Logs {
     fn mark_from(&mut self, slot: LogSlot, first: Offset) {
         let marks = self[slot].marks();
         self.set_marks(slot, Marks { present: marks.present.min(first), ..marks });
-        // The census has only counted the memory that is in use. Unused memory would let the owed logs exceed
-        // their share.
+        // The backlog scan has only counted the memory that is in use. Unused memory would let the owed logs
+        // exceed their share.
         if self[slot].pool == PoolKind::Owed && self[slot].has_slack() {
             self.shrink(slot);
         }
     }
 
-    /// Marks a message as owed because the replica from which it was copied has. A census still has to
+    /// Marks a message as owed because the replica from which it was copied has. A backlog scan still has to
     /// measure its backlog.
     pub fn mark_copied(&mut self, slot: LogSlot, offset: Offset) {
         let marks = self[slot].marks();
         self.set_marks(slot, Marks { present: marks.present.min(offset), ..marks });
     }
 
-    /// Takes the mark off the messages in this slot that a complete census has not admitted. The slot may be
-    /// empty.
-    pub fn release_mark(&mut self, slot: LogSlot, census_began_at: Time) {
+    /// Takes the mark off the messages in this slot that a complete backlog scan has not admitted. The slot
+    /// may be empty.
+    pub fn release_mark(&mut self, slot: LogSlot, backlog_scan_began_at: Time) {
         let Some(Marks { present, next }) = self.at(slot).map(TopicLog::marks) else { return };
-        // A census releases before it sets new marks, because the marks of two censuses together could exceed
-        // their share.
-        if present < next && self.is_copy_finished(slot, census_began_at) {
+        // A backlog scan releases before it sets new marks, because the marks of two backlog scans together
+        // could exceed their share.
+        if present < next && self.is_copy_finished(slot, backlog_scan_began_at) {
             self.set_marks(slot, Marks { present: next, next });
         }
     }
 
-    /// Ends a census for the log in this slot, if there is one. Returns false if admitted messages stay
-    /// unmarked, because of a copy. The mark that the census has found is put into force. A *copy* is a
-    /// transfer of the partition by snapshot since `census_began_at`.
+    /// Ends a backlog scan for the log in this slot, if there is one. Returns false if admitted messages stay
+    /// unmarked, because of a copy. The mark that the backlog scan has found is put into force. A *copy* is a
+    /// transfer of the partition by snapshot since `backlog_scan_began_at`.
     #[must_use]
-    pub fn settle_mark(&mut self, slot: LogSlot, census_began_at: Time) -> bool {
+    pub fn settle_mark(&mut self, slot: LogSlot, backlog_scan_began_at: Time) -> bool {
         let marks = self.at(slot).map(TopicLog::marks).unwrap_or_default();
         if marks.next == UNMARKED {
             return true;
         }
-        let is_copy_finished = self.is_copy_finished(slot, census_began_at);
+        let is_copy_finished = self.is_copy_finished(slot, backlog_scan_began_at);
         if is_copy_finished {
             self.mark_from(slot, marks.next);
         }
@@ -192,10 +192,10 @@ impl Logs {
         is_copy_finished || is_covered_by_leaders_mark
     }
 
-    /// Whether a census has seen the whole partition of a log. During a copy, it misses the backlogs that
-    /// arrive later, and takes large ones for small. So the marks of the leader stay in force.
-    fn is_copy_finished(&self, slot: LogSlot, census_began_at: Time) -> bool {
-        self.copy_times(slot).is_none_or(|times| times.is_finished_before(census_began_at))
+    /// Whether a backlog scan has seen the whole partition of a log. During a copy, it misses the backlogs
+    /// that arrive later, and takes large ones for small. So the marks of the leader stay in force.
+    fn is_copy_finished(&self, slot: LogSlot, backlog_scan_began_at: Time) -> bool {
+        self.copy_times(slot).is_none_or(|times| times.is_finished_before(backlog_scan_began_at))
     }
 
     /// When the copy of any partition last ended.
@@ -203,9 +203,9 @@ impl Logs {
         self.last_copy_finished_at
     }
 
-    /// A complete census that began at this time has settled all marks.
-    pub(crate) const fn handle_census(&mut self, began_at: Time) {
-        self.ages.handle_census(began_at);
+    /// A complete backlog scan that began at this time has settled all marks.
+    pub(crate) const fn handle_backlog_scan(&mut self, began_at: Time) {
+        self.ages.handle_backlog_scan(began_at);
     }
 
     /// The memory of the logs that have nothing but owed messages.

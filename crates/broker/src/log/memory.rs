@@ -33,8 +33,8 @@ const CACHES_SHARE: usize = 16;
 /// A single log of young messages keeps one part in this many.
 const LOG_SHARE: usize = 4;
 
-/// A census marks at most half of a budget as owed. Later messages of the same logs may raise that to this
-/// many eighths.
+/// A backlog scan marks at most half of a budget as owed. Later messages of the same logs may raise that to
+/// this many eighths.
 const OWED_EIGHTHS_MAX: usize = 5;
 
 /// The place of a log in the order of eviction. For its messages, the first one decides, and for an idle
@@ -43,9 +43,9 @@ const OWED_EIGHTHS_MAX: usize = 5;
 pub(super) enum PoolKind {
     /// It only repeats what is retained elsewhere, or is an idle topic without messages.
     Cache,
-    /// The message is past the burst time of its class, and a census has found that it is not owed.
+    /// The message is past the burst time of its class, and a backlog scan has found that it is not owed.
     Old,
-    /// The message is within the burst time of its class, or no census has looked at it yet.
+    /// The message is within the burst time of its class, or no backlog scan has looked at it yet.
     Young,
     /// A stored session or a group has not acknowledged the message.
     Owed,

@@ -157,7 +157,7 @@ impl Logs {
         self.values.expire(now);
         self.remove_departed();
         self.repay_loan(now);
-        self.review_overdraft(now);
+        self.review_temporary_limit(now);
         self.advance_ages();
         for _ in 0..EXPIRED_LOGS_MAX {
             let is_due = |(tick, _): &(u32, LogSlot)| u64::from(*tick) * TICK_US <= now.0;

@@ -110,7 +110,7 @@ impl Logs {
         self.ages.remove_unknown(&classes);
         if classes.version() != before.version() {
             self.loan.handle_switch(self.ages.now());
-            self.begin_overdraft();
+            self.begin_temporary_limit();
             let parents = classes.switches_since(before.version()).flat_map(|switch| switch.seals.keys());
             self.split.switched.parents.extend(parents.map(|parent| parent.class));
             let is_added = |set: &&PartitionSet| {

@@ -227,7 +227,7 @@ fn repayment_on_a_full_shard_evicts_nothing_and_stays_on_loan_until_the_node_gra
     logs.set_budgets(granted, StoredBytes::default());
     settle(&mut logs, Time(0) + Duration::from_secs(21));
     assert_eq!((logs.messages(), logs.loan_bytes(), logs.budgets), (200, 0, granted));
-    assert!(logs.overdraft.is_none());
+    assert!(logs.temporary_limit.is_none());
 }
 
 #[test]
@@ -249,7 +249,7 @@ fn copied_marks_beyond_the_budget_leave_the_oldest_topic_protected() {
 }
 
 #[test]
-fn overdraft_gives_way_to_clients() {
+fn temporary_limit_gives_way_to_clients() {
     let (mut logs, granted) = full_shard_after_the_switch();
     logs.set_loan_bytes_max(0);
     for step in 0..1000 {
@@ -286,12 +286,12 @@ fn child_accepts_new_values_beyond_the_grant_of_its_shard() {
     let granted = StoredBytes { values: 2 * used, ..granted };
     logs.set_budgets(granted, StoredBytes::default());
     settle(&mut logs, Time(0) + Duration::from_secs(21));
-    assert!(logs.overdraft.is_none());
+    assert!(logs.temporary_limit.is_none());
     assert_eq!(logs.budgets, granted);
 }
 
 #[test]
-fn overdraft_of_values_stops_growing_when_clients_need_the_memory() {
+fn temporary_limit_of_values_stops_growing_when_clients_need_the_memory() {
     let (mut logs, _) = shard_with_few_free_values_after_the_switch();
     logs.set_loan_bytes_max(0);
     settle(&mut logs, Time(0) + Duration::from_secs(20));

@@ -274,8 +274,8 @@ impl Partitions<'_> {
             Verdict::Fresh => match in_tail {
                 InTail::Absent => Ok(EarlierAttempt::NotStored),
                 InTail::At(offset) => Ok(EarlierAttempt::Stored(offset)),
-                // A publisher at QoS 2 takes `NumberReused` as proof that the first attempt is stored, but
-                // that one is not committed yet.
+                // A publisher at QoS 2 takes `NumberReused` as authentication method that the first attempt
+                // is stored, but that one is not committed yet.
                 InTail::Reused if entry.is_exactly_once() => Err(ErrorCode::Offline),
                 InTail::Reused => Err(ErrorCode::NumberReused),
                 InTail::Passed => Err(ErrorCode::NumberPassed),

@@ -84,10 +84,10 @@ impl PartitionsState {
             && (!self.backlog.is_expected(turn.now) || budget.is_short(bytes / BUDGETS_MAX))
     }
 
-    /// The size of the publishes that count against their budget. The expensive ones in the intake do not,
-    /// because the windows of their users bound them.
+    /// The size of the publishes that count against their budget. The expensive ones in the publish queue do
+    /// not, because the windows of their users bound them.
     #[inline]
     pub(super) const fn budgeted_bytes(&self) -> usize {
-        self.publish_bytes + self.intake.cheap_bytes() + self.rerouting.cheap_bytes()
+        self.publish_bytes + self.publish_queue.cheap_bytes() + self.rerouting.cheap_bytes()
     }
 }

@@ -296,10 +296,10 @@ impl Partitions<'_> {
             let proposals = std::mem::take(&mut self.state.proposals);
             self.outbox.send_to_runtime(RuntimeCommand::Propose(proposals.into()));
         }
-        // The slot is taken before the news, which would be lost if the ring were full.
-        while self.state.slow_replicas.has_news()
+        // The slot is taken before the event, which would be lost if the ring were full.
+        while self.state.slow_replicas.has_event()
             && self.outbox.quotas_mut().take(runtime)
-            && let Some((replica, until)) = self.state.slow_replicas.poll_news()
+            && let Some((replica, until)) = self.state.slow_replicas.poll_event()
         {
             self.outbox.send_to_runtime(RuntimeCommand::SlowReplica { replica, until });
         }

@@ -76,8 +76,8 @@ impl Repair {
         let mut last_offsets = BTreeMap::new();
         let mut surviving = Vec::new();
         for (offset, message) in self.surviving.range(..=lost_to) {
-            // A message must not skip one that another replica has contributed. Otherwise a sweep could take
-            // the later message for the first of its topic, and remove both when that message expires.
+            // A message must not skip one that another replica has contributed. Otherwise a compaction could
+            // take the later message for the first of its topic, and remove both when that message expires.
             let last_of_topic = last_offsets.insert(&message.entry.topic, *offset).unwrap_or_default();
             surviving.push(Retained { prev: message.prev.max(last_of_topic), ..message.clone() });
         }

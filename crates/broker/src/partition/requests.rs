@@ -6,11 +6,11 @@
 //! that takes long frees its slot early, and its results then come *late*: they wait here until the ring has
 //! capacity.
 //!
-//! A publish is *expensive* if it goes to the disk, is large, or has several keys. The *intake* lets only a
-//! limited amount, a *quantum*, of a user's expensive publishes into the partitions at a time, and queues the
-//! rest.
+//! A publish is *expensive* if it goes to the disk, is large, or has several keys. The *publish queue* lets
+//! only a limited amount, a *quantum*, of a user's expensive publishes into the partitions at a time, and
+//! queues the rest.
 
-use super::intake::Entering;
+use super::publish_queue::Entering;
 use super::state::{self, EndedPublish, Partition};
 use super::{Origin, Partitions};
 use crate::commands::command::{
@@ -107,7 +107,7 @@ impl Partitions<'_> {
         self.admit(target.partition, entry, publish, is_expensive, now);
     }
 
-    /// Takes a publish that another node has forwarded. It has passed the intake of that node.
+    /// Takes a publish that another node has forwarded. It has passed the publish queue of that node.
     pub fn store_entry(
         &mut self,
         partition: PartitionId,
@@ -130,9 +130,9 @@ impl Partitions<'_> {
         }
     }
 
-    /// Passes a publish of this node to its partition, or leaves it in the intake until it is its user's
-    /// turn. After a switch of the classes it may be held first, see `reroute`. `publish` builds it from its
-    /// entry. It is called late, because a publish is expensive to move.
+    /// Passes a publish of this node to its partition, or leaves it in the publish queue until it is its
+    /// user's turn. After a switch of the classes it may be held first, see `reroute`. `publish` builds it
+    /// from its entry. It is called late, because a publish is expensive to move.
     #[inline]
     pub(super) fn admit(
         &mut self,
@@ -148,16 +148,21 @@ impl Partitions<'_> {
         self.hide_sender(partition, &mut entry);
         // The node's own messages have one producer whatever their users, so they must stay in order. Their
         // services are fair themselves.
-        if (!is_expensive && self.state.intake.is_empty()) || entry.topic.starts_with('$') {
+        if (!is_expensive && self.state.publish_queue.is_empty()) || entry.topic.starts_with('$') {
             let (opened, log) = self.prepare_to_enter(partition, &entry, now);
             opened.queue_publish(publish(entry), log);
         } else {
-            self.pass_through_intake(partition, publish(entry), is_expensive);
+            self.pass_through_publish_queue(partition, publish(entry), is_expensive);
         }
     }
 
     /// The part of [`Partitions::admit`] for a publish that may have to wait for its user's turn.
-    fn pass_through_intake(&mut self, partition: PartitionId, publish: state::Publish, is_expensive: bool) {
+    fn pass_through_publish_queue(
+        &mut self,
+        partition: PartitionId,
+        publish: state::Publish,
+        is_expensive: bool,
+    ) {
         let now = publish.received_at;
         let storage = if self.turn.is_on_disk(partition.class) { Storage::Disk } else { Storage::Memory };
         let queue = (publish.entry.properties.user, storage);
@@ -166,22 +171,22 @@ impl Partitions<'_> {
         // healthy partitions.
         let is_expensive = is_expensive && self.has_leader(partition);
         let entering = Entering { partition, publish, is_expensive };
-        if let Some(entering) = self.state.intake.admit(queue, entering, now) {
+        if let Some(entering) = self.state.publish_queue.admit(queue, entering, now) {
             self.enter(partition, entering.publish);
         } else if !is_expensive && self.has_too_many_publishes() {
             // No window bounds cheap publishes, so they have to go on to their partitions, which refuse what
             // they can't take.
-            self.state.intake.flush(queue);
+            self.state.publish_queue.flush(queue);
         }
     }
 
-    /// Passes the publishes whose turn has come from the intake to their partitions, until one is refused for
-    /// a client of this shard or the work of the turn reaches `work_max`. Returns the reply for that client,
-    /// and has to be called again then. A publish is refused if it has waited for too long, or if its topic
-    /// has moved.
-    pub fn poll_intake(&mut self, work_max: u64, now: Time) -> Option<Reply> {
+    /// Passes the publishes whose turn has come from the publish queue to their partitions, until one is
+    /// refused for a client of this shard or the work of the turn reaches `work_max`. Returns the reply for
+    /// that client, and has to be called again then. A publish is refused if it has waited for too long, or
+    /// if its topic has moved.
+    pub fn poll_publish_queue(&mut self, work_max: u64, now: Time) -> Option<Reply> {
         while self.turn.work < work_max
-            && let Some(entering) = self.state.intake.poll(now)
+            && let Some(entering) = self.state.publish_queue.poll(now)
         {
             self.turn.work += work::MATCH;
             let Entering { partition, ref publish, .. } = entering;
@@ -191,7 +196,7 @@ impl Partitions<'_> {
                 self.enter(partition, entering.publish);
                 continue;
             }
-            debug!(%partition, has_moved, "a publish leaves the intake without entering its partition");
+            debug!(%partition, has_moved, "a publish leaves the publish queue without entering its partition");
             let has_waited_for_disk = !has_moved && self.turn.is_on_disk(partition.class);
             let code = if has_waited_for_disk { ErrorCode::DiskStalled } else { ErrorCode::Offline };
             if let Some(reply) = self.refuse_outside(entering, code) {
@@ -328,7 +333,7 @@ impl Partitions<'_> {
         }
         self.state.publish_bytes -= entry.bytes();
         if let Some(charge) = charge {
-            self.state.intake.release(charge, &entry);
+            self.state.publish_queue.release(charge, &entry);
         }
         self.outbox.entries().release(entry);
         self.route_result(partition, origin, result)

@@ -27,7 +27,7 @@ mod barrier;
 mod merge;
 mod predecessors;
 
-use super::intake::Entering;
+use super::publish_queue::Entering;
 use super::state::Publish;
 use super::{Origin, Partitions, PartitionsState, Reply};
 use crate::commands::command::{Attempt, PublishRefusal, PublishResult, ShardCommand};
@@ -206,7 +206,7 @@ impl Partitions<'_> {
     fn begin_barrier(&mut self, version_before: u32) {
         let classes = &self.turn.config.classes;
         let is_source = |id: PartitionId| classes.has_lost_topics_since(id, version_before);
-        let PartitionsState { table, intake, publish_bytes, rerouting, .. } = &mut *self.state;
+        let PartitionsState { table, publish_queue, publish_bytes, rerouting, .. } = &mut *self.state;
         rerouting.barrier.close(classes.version());
         // The batches of the last switch have to be divided again.
         rerouting.held.extend(std::mem::take(&mut rerouting.unsent).into_values().flatten());
@@ -214,16 +214,16 @@ impl Partitions<'_> {
             for mut publish in partition.take_publishes(id) {
                 *publish_bytes -= publish.entry.bytes();
                 if let Some(charge) = publish.charge.take() {
-                    intake.release(charge, &publish.entry);
+                    publish_queue.release(charge, &publish.entry);
                 }
                 if !matches!(publish.origin, Origin::Peer { .. }) {
-                    // It has had its turn in the intake.
+                    // It has had its turn in the publish queue.
                     rerouting.hold(Entering { partition: id, publish, is_expensive: false });
                 }
             }
         }
         // These have arrived after the publishes of their users that were in the partitions.
-        intake.remove(is_source).into_iter().for_each(|entering| rerouting.hold(entering));
+        publish_queue.remove(is_source).into_iter().for_each(|entering| rerouting.hold(entering));
         debug!(
             shard = self.turn.setup.id.0,
             version = classes.version(),

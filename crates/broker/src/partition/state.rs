@@ -11,7 +11,7 @@
 //! through these steps again, marked as retries.
 
 use super::dedup::History;
-use super::intake::Charge;
+use super::publish_queue::Charge;
 use super::restored_tail::RestoredTail;
 use super::tail_numbers::TailNumbers;
 use super::times::{TimeIndex, next_time_ms};
@@ -95,7 +95,7 @@ pub(super) struct Publish {
     pub(super) stage: PublishStage,
     /// Whether [`Partition::take_newly_waiting_requests`] has seen it in this attempt.
     has_waited: bool,
-    /// Set for an expensive publish, which uses a part of its user's quantum in the intake.
+    /// Set for an expensive publish, which uses a part of its user's quantum in the publish queue.
     pub(super) charge: Option<Charge>,
 }
 

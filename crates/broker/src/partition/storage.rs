@@ -79,7 +79,7 @@ impl QueuedRead {
 }
 
 /// What a reply of the store means to the caller.
-pub enum StoreNews {
+pub enum StoreEvent {
     /// The reply was for the partitions themselves, and is handled.
     Nothing,
     /// A write is synced, and these partitions have waited for that to apply their records.
@@ -310,9 +310,9 @@ impl PartitionsState {
         self.storage.write_by(due_at);
     }
 
-    /// Queues the read of a page, which [`StoreNews::Page`] answers. `end` is the last message that the topic
-    /// logs have got. The page may go beyond it, because later messages may have displaced all earlier ones
-    /// by the time that it is read. `number` identifies the request in that answer.
+    /// Queues the read of a page, which [`StoreEvent::Page`] answers. `end` is the last message that the
+    /// topic logs have got. The page may go beyond it, because later messages may have displaced all earlier
+    /// ones by the time that it is read. `number` identifies the request in that answer.
     pub(crate) fn read_page(&mut self, number: u64, request: PageRequest, end: Offset) {
         let partition = request.name.partition;
         // A page needs at least its first message. A replay needs all messages that it covers.
@@ -454,9 +454,9 @@ impl Partitions<'_> {
     }
 
     /// Handles the end of a write or of a read. Pages and deferred records are left to the caller.
-    pub fn handle_store_reply(&mut self, reply: StoreReply) -> StoreNews {
+    pub fn handle_store_reply(&mut self, reply: StoreReply) -> StoreEvent {
         match reply {
-            StoreReply::Written => StoreNews::Synced(self.end_write()),
+            StoreReply::Written => StoreEvent::Synced(self.end_write()),
             StoreReply::Read(number, result) => self.end_read(number, result),
         }
     }
@@ -479,14 +479,14 @@ impl Partitions<'_> {
 
     /// Passes the result of the read with this number to what has asked for it. Only a page is returned to
     /// the caller, as `None` if its block is damaged or its generation is gone.
-    fn end_read(&mut self, number: u64, result: ReadResult) -> StoreNews {
+    fn end_read(&mut self, number: u64, result: ReadResult) -> StoreEvent {
         match self.state.storage.reading.remove(&number).expect("each read is answered once") {
             Reader::Page(request) => {
                 let page = if let ReadResult::Page(page) = result { Some(page) } else { None };
                 if page.is_none() {
                     debug!(request, "the store could not read a page");
                 }
-                return StoreNews::Page(request, page);
+                return StoreEvent::Page(request, page);
             }
             Reader::Snapshot(partition, from) => self.end_chunk_read(partition, from, result),
             Reader::Trim { partition, leader_epoch, end } => {
@@ -496,7 +496,7 @@ impl Partitions<'_> {
             }
             Reader::Repair(node, damage) => self.answer_repair(node, damage, result),
         }
-        StoreNews::Nothing
+        StoreEvent::Nothing
     }
 
     /// Keeps the messages of a snapshot chunk until its replica can take them.

@@ -86,8 +86,8 @@ impl TrimSchedule {
         self.unsent = None;
     }
 
-    /// Lets a check that is due begin without waiting for its interval, because the *horizon* of the store
-    /// may have jumped. That is the time at which the store measures the age of messages.
+    /// Lets a check that is due begin without waiting for its interval, because the *retention clock* of the
+    /// store may have jumped. That is the time at which the store measures the age of messages.
     pub(super) fn handle_store_status(&mut self, wall_ms: u64) {
         self.checked.take_if(|checked| checked.next_ms.is_some_and(|next_ms| next_ms <= wall_ms));
     }

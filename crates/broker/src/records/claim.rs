@@ -45,12 +45,12 @@ pub(crate) enum Event {
     Evict(Owner),
     /// Another owner has to be told that it has lost the record.
     Replaced(Owner),
-    News(News),
+    ClaimEvent(ClaimEvent),
 }
 
 /// What the service is told about its claim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum News {
+pub enum ClaimEvent {
     /// The claim was begun for the record of a node that has left the cluster. It is closed from the start.
     Adopted,
     /// The first write of the claim is stored.
@@ -76,7 +76,7 @@ pub enum News {
     Dropped,
     /// The partition has refused the message that was due, because a later message has made it obsolete.
     Cancelled,
-    /// This is the last news of a claim. The service has to remove it.
+    /// This is the last event of a claim. The service has to remove it.
     Done,
 }
 
@@ -275,7 +275,7 @@ impl<H: Holder> Claim<H> {
             // If each loser of a race evicted the winner in turn, none of them might be left.
             if self.awaited.is_some_and(|awaited| awaited != active.claim) {
                 self.phase = Phase::Done;
-                return events.push(Event::News(News::Outrun));
+                return events.push(Event::ClaimEvent(ClaimEvent::Outrun));
             }
             if self.patience > 0 {
                 self.patience -= 1;
@@ -303,7 +303,7 @@ impl<H: Holder> Claim<H> {
             (Ok(generation), Operation::Write(write)) => {
                 self.handle_stored(write.record, pending.version, generation, events)
             }
-            (Ok(_), Operation::Publish) => self.end_message(News::Published, events),
+            (Ok(_), Operation::Publish) => self.end_message(ClaimEvent::Published, events),
             (Ok(_), Operation::Read) => unreachable!("a read is not a publish"),
             (Err(refusal), operation) => {
                 self.handle_refusal(Pending { operation, ..*pending }, refusal, events)
@@ -314,14 +314,14 @@ impl<H: Holder> Claim<H> {
     /// Gives up the message that is due in place of [`Operation::Publish`].
     pub(crate) fn drop_message(&mut self, events: &mut Vec<Event>) {
         self.pending = None;
-        self.end_message(News::Dropped, events);
+        self.end_message(ClaimEvent::Dropped, events);
     }
 
     /// Removes the due message from the content, which the next write stores.
-    fn end_message(&mut self, news: News, events: &mut Vec<Event>) {
+    fn end_message(&mut self, claim_event: ClaimEvent, events: &mut Vec<Event>) {
         self.holder.remove_due_message();
         self.is_dirty = true;
-        events.push(Event::News(news));
+        events.push(Event::ClaimEvent(claim_event));
     }
 
     /// Decides whether a refused operation is repeated, is given up, or ends the claim. An operation that is
@@ -347,7 +347,7 @@ impl<H: Holder> Claim<H> {
         // `ValueChanged` means that a condition has failed. For a message, a later one has superseded it. For
         // a write, the record is not the version that was expected.
         if is_publish && code == ErrorCode::ValueChanged {
-            self.end_message(News::Cancelled, events);
+            self.end_message(ClaimEvent::Cancelled, events);
         } else if is_publish && is_full && !may_wait {
             self.drop_message(events);
         } else if code == ErrorCode::ValueChanged && self.phase == Phase::Taking && !pending.is_in_doubt {
@@ -355,7 +355,7 @@ impl<H: Holder> Claim<H> {
             // have been stored and replaced already, and its successor may have published its message.
             self.phase = Phase::Reading;
         } else if code == ErrorCode::ValueChanged {
-            events.push(Event::News(if self.is_owner { News::Lost } else { News::Outrun }));
+            events.push(Event::ClaimEvent(if self.is_owner { ClaimEvent::Lost } else { ClaimEvent::Outrun }));
             self.phase = Phase::Done;
         } else if is_closed && !self.is_owner && !pending.is_in_doubt {
             // The service has given up, and nothing of this claim is stored, so there is nothing to release.
@@ -365,7 +365,7 @@ impl<H: Holder> Claim<H> {
             if !self.is_owner {
                 self.phase = Phase::Done;
             }
-            events.push(Event::News(News::Refused(code)));
+            events.push(Event::ClaimEvent(ClaimEvent::Refused(code)));
         } else if is_full && self.holder.shrink() {
             // The release must not wait for capacity, so it is tried again with less content.
             self.is_dirty = true;
@@ -379,7 +379,7 @@ impl<H: Holder> Claim<H> {
             }
             // The claim has to learn the outcome of its write, but its client need not wait for that.
             if is_disk_fault(code) && !self.is_owner && !is_closed {
-                events.push(Event::News(News::Refused(code)));
+                events.push(Event::ClaimEvent(ClaimEvent::Refused(code)));
             }
             pending.is_sent = false;
             self.pending = Some(Box::new(pending));
@@ -402,7 +402,7 @@ impl<H: Holder> Claim<H> {
             events.push(Event::Replaced(*former));
         }
         if !self.is_owner {
-            events.push(Event::News(News::Taken));
+            events.push(Event::ClaimEvent(ClaimEvent::Taken));
         }
         let Some(record) = record.filter(|record| record.owner.is_some()) else {
             // The write has released or deleted the record.
@@ -416,15 +416,15 @@ impl<H: Holder> Claim<H> {
         match self.phase {
             Phase::Taking | Phase::Starting if may_open => {
                 self.phase = Phase::Open;
-                events.push(Event::News(News::Opened(generation)));
+                events.push(Event::ClaimEvent(ClaimEvent::Opened(generation)));
             }
             Phase::Taking => self.phase = Phase::Starting,
-            Phase::Open => events.push(Event::News(News::Saved(version))),
+            Phase::Open => events.push(Event::ClaimEvent(ClaimEvent::Saved(version))),
             Phase::Reading | Phase::Starting | Phase::Closed | Phase::Done => {}
         }
     }
 
-    /// Changes the content. [`News::Saved`] later reports `version` or a higher one.
+    /// Changes the content. [`ClaimEvent::Saved`] later reports `version` or a higher one.
     pub fn save(&mut self, version: u32, change: impl FnOnce(&mut H)) {
         change(&mut self.holder);
         self.version = version;
@@ -446,7 +446,7 @@ impl<H: Holder> Claim<H> {
     /// Another claim wants the record, or has taken it.
     pub(crate) fn handle_eviction(&mut self, events: &mut Vec<Event>) {
         if self.phase == Phase::Open {
-            events.push(Event::News(News::Wanted));
+            events.push(Event::ClaimEvent(ClaimEvent::Wanted));
         } else {
             // The service does not use the record, and so has nothing to give up. A write shows whether the
             // record is taken.

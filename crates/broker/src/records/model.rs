@@ -5,7 +5,7 @@
 #![allow(clippy::unwrap_used, reason = "only tests use it")]
 
 use super::claim::{Claim, Event, Operation};
-use super::{ClaimId, Holder, News, Record, Records, Write};
+use super::{ClaimEvent, ClaimId, Holder, Record, Records, Write};
 use crate::commands::command::PublishRefusal;
 use crate::services::topics::{SendResult, ServiceTopics};
 use multibeam_model::Time;
@@ -35,8 +35,8 @@ pub trait Application: Clone + Debug + Hash {
     /// Adds the steps that the user of a claim can take, unless that is done or has crashed.
     fn user_steps(world: &World<Self>, at: usize, steps: &mut Steps<'_, Self>);
 
-    /// Handles the news for a user that is active.
-    fn handle_news(world: &mut World<Self>, at: usize, news: News);
+    /// Handles the event for a user that is active.
+    fn handle_event(world: &mut World<Self>, at: usize, claim_event: ClaimEvent);
 
     /// An actor is about to replace the stored record.
     fn check_write(world: &mut World<Self>, at: usize, record: Option<&Stored<Self>>);
@@ -284,8 +284,10 @@ impl<A: Application> World<A> {
                 Event::Evict(owner) | Event::Replaced(owner) => {
                     self.actors[owner.claim as usize].is_evicted = true
                 }
-                Event::News(news) if self.actors[at].is_active => A::handle_news(self, at, news),
-                Event::News(_) => {}
+                Event::ClaimEvent(claim_event) if self.actors[at].is_active => {
+                    A::handle_event(self, at, claim_event)
+                }
+                Event::ClaimEvent(_) => {}
             }
         }
     }
@@ -363,7 +365,7 @@ pub fn check_membership_is_renewed(holder: impl Holder, stored: SendResult) {
 }
 
 /// Gives the writes of a new claim these results, and returns whether it is done then, and its last event.
-pub fn after_writes(holder: impl Holder, results: &[SendResult]) -> (bool, Option<News>) {
+pub fn after_writes(holder: impl Holder, results: &[SendResult]) -> (bool, Option<ClaimEvent>) {
     let mut claim = Claim::new(0, holder, 1);
     let mut events = Vec::new();
     for result in results {
@@ -371,13 +373,18 @@ pub fn after_writes(holder: impl Holder, results: &[SendResult]) -> (bool, Optio
         assert!(claim.poll(membership(0), 0).is_some());
         claim.handle_result(*result, &mut events);
     }
-    let news = if let Some(Event::News(news)) = events.pop() { Some(news) } else { None };
-    (claim.is_done(), news)
+    let claim_event =
+        if let Some(Event::ClaimEvent(claim_event)) = events.pop() { Some(claim_event) } else { None };
+    (claim.is_done(), claim_event)
 }
 
-/// Closes an open claim with this change, and gives its next operations these results. Returns the news since
-/// it was closed.
-pub fn after_close<H: Holder>(holder: H, change: impl FnOnce(&mut H), results: &[SendResult]) -> Vec<News> {
+/// Closes an open claim with this change, and gives its next operations these results. Returns the event
+/// since it was closed.
+pub fn after_close<H: Holder>(
+    holder: H,
+    change: impl FnOnce(&mut H),
+    results: &[SendResult],
+) -> Vec<ClaimEvent> {
     let mut claim = Claim::new(0, holder, 1);
     assert!(claim.poll(membership(0), 0).is_some());
     claim.handle_result(Ok(Generation(1)), &mut Vec::new());
@@ -389,7 +396,7 @@ pub fn after_close<H: Holder>(holder: H, change: impl FnOnce(&mut H), results: &
     }
     events
         .into_iter()
-        .filter_map(|event| if let Event::News(news) = event { Some(news) } else { None })
+        .filter_map(|event| if let Event::ClaimEvent(claim_event) = event { Some(claim_event) } else { None })
         .collect()
 }
 

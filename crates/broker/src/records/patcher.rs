@@ -14,7 +14,7 @@ use crate::services::topics::Message;
 use multibeam_model::Time;
 use std::time::Duration;
 
-/// An older base gets no patch, because a census reads only the base.
+/// An older base gets no patch, because a backlog scan reads only the base.
 const BASE_AGE_MAX: Duration = Duration::from_mins(1);
 
 #[derive(Debug, Default)]

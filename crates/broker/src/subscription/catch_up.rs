@@ -57,7 +57,7 @@ const RETRY: Duration = Duration::from_millis(50);
 /// A part of the shard that reads pages without a subscription, one at a time.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum OwnReader {
-    Census,
+    BacklogScan,
     Query,
 }
 

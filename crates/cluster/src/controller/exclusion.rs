@@ -303,7 +303,7 @@ impl Exclusion {
             && let Some(worst) =
                 BTreeSet::from_iter(unstable().flat_map(<[NodeId; 2]>::from)).into_iter().max_by_key(degree)
         {
-            // A node that keeps standing still reports nothing. So if only one end reports a link, the other
+            // A node that keeps pausing reports nothing. So if only one end reports a link, the other
             // end is at fault.
             let is_mutual = |(from, to): (NodeId, NodeId)| unstable().any(|link| link == (to, from));
             let of_worst: Vec<_> = unstable().filter(|(from, to)| *from == worst || *to == worst).collect();

@@ -61,7 +61,7 @@ impl Resignation {
 /// connected for long enough to remove or exclude a member.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Dropouts {
-    /// End of the last standstill that has not been counted.
+    /// End of the last pause that has not been counted.
     stood_still_at: Option<Time>,
     count: u32,
     counted_at: Time,
@@ -96,7 +96,7 @@ mod tests {
         Time(ms * 1000)
     }
 
-    /// Whether dropouts count as repeated after three standstills at this interval.
+    /// Whether dropouts count as repeated after three pauses at this interval.
     fn is_repeated(interval_ms: u64, is_harmless: bool) -> bool {
         let mut dropouts = Dropouts::default();
         for round in 1..=3 {
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn only_frequent_standstills_that_do_harm_count() {
+    fn only_frequent_pauses_that_do_harm_count() {
         assert!(is_repeated(1000, false));
         assert!(!is_repeated(1000, true));
         assert!(!is_repeated(5000, false));

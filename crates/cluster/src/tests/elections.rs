@@ -116,7 +116,7 @@ fn voter_does_not_wait_for_the_election_of_one_that_cannot_win() {
     }
 }
 
-/// A former leader that keeps standing still is heard once a second.
+/// A former leader that keeps pausing is heard once a second.
 #[test]
 fn election_is_not_cut_short_after_a_leader_was_heard_for_a_moment() {
     let mut agent = controller_of(3, &[1, 2, 3], &[]);

@@ -177,7 +177,7 @@ fn link_that_keeps_failing_is_reported_as_unstable() {
 }
 
 #[test]
-fn node_that_keeps_standing_still_does_not_report_the_links_that_its_peers_close() {
+fn node_that_keeps_rollback_check_still_does_not_report_the_links_that_its_peers_close() {
     let mut agent = controller_of(5, &[1, 2, 3], &[]);
     for now in (0..10_000).step_by(1000) {
         agent.handle_data_link_closed(process(4), ms(now));

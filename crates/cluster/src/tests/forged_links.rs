@@ -1,10 +1,10 @@
 //! Links without TLS whose peer claims to be another node.
 
 use super::*;
-use crate::{LinkCheck, Proof};
+use crate::{LinkCheck, Verification};
 use multibeam_wire::link::LinkHeartbeat;
 
-const BY_ADDRESS: LinkCheck = LinkCheck::Accepted(Proof::Address);
+const BY_ADDRESS: LinkCheck = LinkCheck::Accepted(Verification::Address);
 
 fn incarnation(of: u64) -> Identity {
     Identity { incarnation: Incarnation(of), ..identity(2) }
@@ -56,8 +56,8 @@ fn forged_incarnation_replaces_neither_link_nor_member() {
         (Identity { node: NodeId(9), ..incarnation(9) }, "x:1"),
     ];
     for (peer, address) in forged {
-        assert_eq!(claim(&mut agent, peer, address, ms(10)), LinkCheck::Unproven, "{peer:?} at {address}");
-        assert_eq!(dial(&mut agent, peer, "x:1", ms(10)), LinkCheck::Unproven, "{peer:?}");
+        assert_eq!(claim(&mut agent, peer, address, ms(10)), LinkCheck::Unverified, "{peer:?} at {address}");
+        assert_eq!(dial(&mut agent, peer, "x:1", ms(10)), LinkCheck::Unverified, "{peer:?}");
     }
     assert_eq!(operations_until(&mut agent, &[102, 999], 100, 1000), []);
     assert!(agent.is_current(DiskId(102), Incarnation(1)));
@@ -73,13 +73,13 @@ fn restarted_node_is_accepted_once_it_answers_at_its_address() {
         agent.handle_link_closed(DiskId(102), Incarnation(1), by_this_node, ms(10));
     }
     // While the node is down, another process claims to be its next incarnation.
-    assert_eq!(claim(&mut agent, incarnation(9), "b:1", ms(20)), LinkCheck::Unproven);
+    assert_eq!(claim(&mut agent, incarnation(9), "b:1", ms(20)), LinkCheck::Unverified);
     let addresses: Vec<_> = agent.addresses_on_record(&incarnation(2)).into_iter().collect();
     assert_eq!(addresses, ["b:1"]);
-    assert_eq!(claim(&mut agent, incarnation(2), "b:1", ms(30)), LinkCheck::Unproven);
+    assert_eq!(claim(&mut agent, incarnation(2), "b:1", ms(30)), LinkCheck::Unverified);
     assert_eq!(dial(&mut agent, incarnation(2), "b:1", ms(40)), BY_ADDRESS);
     assert_eq!(claim(&mut agent, incarnation(2), "b:1", ms(50)), BY_ADDRESS);
-    assert_eq!(claim(&mut agent, incarnation(9), "b:1", ms(60)), LinkCheck::Unproven);
+    assert_eq!(claim(&mut agent, incarnation(9), "b:1", ms(60)), LinkCheck::Unverified);
     assert_eq!(claim(&mut agent, identity(2), "b:1", ms(60)), LinkCheck::Obsolete);
     let joined = Action::Propose(Batch { if_epoch: None, ops: vec![join(2, 2, 102)] });
     assert_eq!(operations_until(&mut agent, &[102], 100, 400), [joined]);
@@ -90,7 +90,7 @@ fn restarted_node_is_accepted_once_it_answers_at_its_address() {
 fn moved_node_is_accepted_at_an_address_of_the_configuration() {
     let mut agent = controller();
     let moved = incarnation(2);
-    assert_eq!(dial(&mut agent, moved, "c:1", ms(0)), LinkCheck::Unproven);
+    assert_eq!(dial(&mut agent, moved, "c:1", ms(0)), LinkCheck::Unverified);
     let configured = |link| PeerLink { configured: true, ..link };
     agent.handle_link_opened(&configured(dialled(&moved, "c:1")), None, ms(0));
     agent.handle_link_opened(&configured(accepted(&moved, "c:1")), Some(&hello(moved, "c:1")), ms(0));
@@ -110,18 +110,18 @@ fn moved_node_is_accepted_at_an_address_of_the_configuration() {
 #[test]
 fn claim_to_be_an_unknown_node_yields_to_the_node_itself() {
     let mut agent = agent();
-    assert_eq!(claim(&mut agent, incarnation(9), "x:1", ms(0)), LinkCheck::Accepted(Proof::None));
+    assert_eq!(claim(&mut agent, incarnation(9), "x:1", ms(0)), LinkCheck::Accepted(Verification::None));
     assert_eq!(claim(&mut agent, identity(2), "b:1", ms(1)), LinkCheck::Obsolete);
     agent.handle_link_closed(DiskId(102), Incarnation(9), false, ms(2));
-    assert_eq!(claim(&mut agent, identity(2), "b:1", ms(3)), LinkCheck::Accepted(Proof::None));
-    assert_eq!(claim(&mut agent, incarnation(9), "x:1", ms(4)), LinkCheck::Accepted(Proof::None));
+    assert_eq!(claim(&mut agent, identity(2), "b:1", ms(3)), LinkCheck::Accepted(Verification::None));
+    assert_eq!(claim(&mut agent, incarnation(9), "x:1", ms(4)), LinkCheck::Accepted(Verification::None));
     assert_eq!(dial(&mut agent, identity(2), "b:1", ms(5)), BY_ADDRESS);
-    assert_eq!(claim(&mut agent, incarnation(9), "x:1", ms(6)), LinkCheck::Unproven);
+    assert_eq!(claim(&mut agent, incarnation(9), "x:1", ms(6)), LinkCheck::Unverified);
 }
 
 /// The peer answered at an address of its own while the cluster did not know that node yet.
 #[test]
-fn earlier_proof_does_not_replace_a_node_that_has_joined_since() {
+fn earlier_verification_does_not_replace_a_node_that_has_joined_since() {
     let mut agent = agent();
     let forged = Identity { disk: DiskId(999), ..incarnation(9) };
     assert_eq!(dial(&mut agent, forged, "x:1", ms(0)), BY_ADDRESS);

@@ -141,7 +141,7 @@ fn member_defers_input_only_while_it_is_idle_and_its_lease_is_long() {
 }
 
 #[test]
-fn own_standstill_is_not_silence_of_a_peer() {
+fn own_pause_detector_is_not_silence_of_a_peer() {
     let silent_at = |pauses: &[(u64, u64)]| {
         let mut agent = agent();
         link(&mut agent, 2, ms(0));

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::metadata::{FEATURE_LEVEL, Outcome, Refusal};
-use crate::{LinkCheck, Proof};
+use crate::{LinkCheck, Verification};
 
 /// A node states its addresses when it dials. Until then its join would be refused.
 #[test]
@@ -36,8 +36,11 @@ fn late_handshake_of_an_earlier_incarnation_is_ignored() {
     assert_eq!(peers(&agent), before);
     let third = Identity { incarnation: Incarnation(3), ..earlier };
     let check = |peer| agent.check_link(&certified(accepted(peer, "c:1")), ms(10));
-    let expected =
-        [LinkCheck::Obsolete, LinkCheck::Accepted(Proof::Trusted), LinkCheck::Accepted(Proof::Trusted)];
+    let expected = [
+        LinkCheck::Obsolete,
+        LinkCheck::Accepted(Verification::Trusted),
+        LinkCheck::Accepted(Verification::Trusted),
+    ];
     assert_eq!([&earlier, &later, &third].map(check), expected);
     agent.handle_link_closed(DiskId(102), Incarnation(1), false, ms(20));
     assert_eq!(peers(&agent), before);

@@ -47,7 +47,7 @@ pub(super) struct Sender<'a> {
     pub(super) log: LeaderLog<'a>,
     pub(super) is_on_disk: bool,
     /// False while a restarted leader does not know yet whether its log is complete.
-    pub(super) is_proven: bool,
+    pub(super) is_validated: bool,
 }
 
 /// How far the exchange with a replica has got on the present link.
@@ -214,7 +214,8 @@ impl Follower {
         }
     }
 
-    /// If [`Follower::poll_message`] of a proven leader would send a chunk, the offset after which it begins.
+    /// If [`Follower::poll_message`] of a validated leader would send a chunk, the offset after which it
+    /// begins.
     pub(super) fn snapshot_needed(&self, applied: Offset) -> Option<Offset> {
         match self.phase {
             Phase::Has(offset) if offset < applied && self.transfer.may_send_chunk() => Some(offset),
@@ -225,7 +226,7 @@ impl Follower {
 
     /// Returns the next message to the replica, which counts as sent. `make_chunk` builds the snapshot chunk
     /// that begins after the given offset. Returns `None` if there is no link, if the replica has been sent
-    /// everything, or if the leader has to wait for an answer or for its proof.
+    /// everything, or if the leader has to wait for an answer or for its validation.
     pub(super) fn poll_message(
         &mut self,
         sender: &Sender<'_>,
@@ -235,12 +236,12 @@ impl Follower {
         match self.phase {
             Phase::Unlinked | Phase::Asked => None,
             // Replicas of the in-sync set have everything that is committed, so they get the tail at once.
-            Phase::Linked if sender.is_proven && sender.record.in_sync.contains(&self.replica) => {
+            Phase::Linked if sender.is_validated && sender.record.in_sync.contains(&self.replica) => {
                 Some(self.send_open(sender))
             }
             Phase::Linked => Some(self.send_ask(sender)),
-            // The log of an unproven leader may lack messages, which its OPEN would erase here too (D8).
-            Phase::Has(_) if !sender.is_proven => None,
+            // The log of an unvalidated leader may lack messages, which its OPEN would erase here too (D8).
+            Phase::Has(_) if !sender.is_validated => None,
             // The replica lacks committed messages. The next chunk waits while too many bytes of earlier ones
             // are not synced there.
             Phase::Has(offset) if offset < applied => {

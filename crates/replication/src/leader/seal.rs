@@ -65,7 +65,7 @@ pub(super) struct Seal {
     /// Whether a pause has ended and the waiting publishes have not been looked at since.
     has_resumed: bool,
     /// Slows the publishers down if the slowest copy does not gain on them.
-    brake: Transfer,
+    throttle: Transfer,
 }
 
 /// What is known of how far the slowest copy is behind.
@@ -101,7 +101,7 @@ impl Seal {
             failures: 0,
             retry_at: None,
             has_resumed: false,
-            brake: Transfer::default(),
+            throttle: Transfer::default(),
         }
     }
 
@@ -170,9 +170,9 @@ impl Seal {
         };
         let is_near = matches!(self.lag, Lag::Near);
         if is_near {
-            self.brake = Transfer::default();
+            self.throttle = Transfer::default();
         } else {
-            self.brake.handle_copied(copied, applied, now);
+            self.throttle.handle_copied(copied, applied, now);
         }
         is_near
     }
@@ -206,8 +206,8 @@ impl Seal {
         std::mem::take(&mut self.has_resumed)
     }
 
-    pub(super) const fn brake(&self) -> &Transfer {
-        &self.brake
+    pub(super) const fn throttle(&self) -> &Transfer {
+        &self.throttle
     }
 
     /// When [`Seal::wanted_stage`] has to be called again if nothing else happens.
@@ -292,6 +292,6 @@ mod tests {
             let progress = progress(900 * second, 50_000 + 1000 * second);
             seal.wanted_stage(COPYING, progress, START + Duration::from_secs(second));
         }
-        assert!(seal.brake().is_braking());
+        assert!(seal.throttle().is_braking());
     }
 }

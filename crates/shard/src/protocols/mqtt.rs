@@ -10,7 +10,7 @@
 //! | `store` | the records of the sessions that this shard owns, and their wills |
 //! | `will_mark` | cancels a delayed will if its client is back under another client id |
 //! | `client_ids` | gives each client id to one connection, for sessions without a record |
-//! | `news` | what these two tell a connection |
+//! | `session_event` | what these two tell a connection |
 //! | `input` | decodes packets, and handles publishes and acknowledgements |
 //! | `connect` | CONNECT: admission, the claim of the session, and its restore |
 //! | `subscribe` | SUBSCRIBE and UNSUBSCRIBE |
@@ -36,12 +36,12 @@ mod deliveries;
 mod input;
 mod large_packets;
 mod message;
-mod news;
 mod output;
 mod ownership;
 mod reasons;
 mod replies;
 mod session;
+mod session_event;
 mod shared;
 mod store;
 mod subscribe;
@@ -70,7 +70,7 @@ use multibeam_model::routes::Routes;
 use multibeam_model::{ConnectionId, Time};
 use multibeam_wire::mqtt::{Violation, connect_version, is_first_byte, reason};
 use multibeam_wire::{CloseClass, CloseCode, ErrorCode};
-use news::News;
+use session_event::SessionEvent;
 use shared::{Holds, Restarts};
 use smol_str::SmolStr;
 use std::ops::Index;
@@ -305,7 +305,8 @@ impl Mqtt<'_> {
         }
     }
 
-    /// Passes the state of the session to the store if a save is due. [`News::Saved`] reports the result.
+    /// Passes the state of the session to the store if a save is due. [`SessionEvent::Saved`] reports the
+    /// result.
     fn begin_save_if_due(&mut self, id: ConnectionId, now: Time) {
         let connection = &mut self.state.connections[id.slot];
         // This counts a save against the rate of the user, and returns when the save may begin.
@@ -362,7 +363,7 @@ impl Mqtt<'_> {
         }
     }
 
-    /// Lets the sessions take the steps that are due, and passes their news to the connections.
+    /// Lets the sessions take the steps that are due, and passes their event to the connections.
     pub(crate) fn advance(&mut self) {
         let MqttState { store, client_ids, .. } = self.state;
         // In the partitions that this shard leads, these holders have lost their client ids to later
@@ -378,20 +379,20 @@ impl Mqtt<'_> {
         while let Some(charge) = self.state.store.poll_ended_charge() {
             self.broker.release_charge(charge);
         }
-        while let Some((id, news)) =
-            self.state.store.poll_news().or_else(|| self.state.client_ids.poll_news())
+        while let Some((id, session_event)) =
+            self.state.store.poll_event().or_else(|| self.state.client_ids.poll_event())
         {
             if self.touch_if_open(id) {
-                self.handle_news(id, news);
+                self.handle_event(id, session_event);
             } else {
-                // The news may contain the state of the session, which does not belong in the log.
+                // The event may contain the state of the session, which does not belong in the log.
                 debug!(client = ?id, "ignoring news for an mqtt connection that has ended");
             }
         }
         self.advance_shared();
     }
 
-    /// Lets the event loop check a connection that is about to get news. Returns false if it has gone or is
+    /// Lets the event loop check a connection that is about to get event. Returns false if it has gone or is
     /// ending.
     fn touch_if_open(&mut self, id: ConnectionId) -> bool {
         let is_open = self.broker.find_client(id).is_some_and(ClientView::accepts_input);
@@ -404,21 +405,21 @@ impl Mqtt<'_> {
 
     /// Applies what the store or the client ids report about the session of an open connection. The
     /// connection is closed if it has lost its session, or if that cannot be stored.
-    fn handle_news(&mut self, id: ConnectionId, news: News) {
-        match news {
-            News::Discarded(state) => self.handle_discarded(id, &state),
-            News::Claimed { first_claim, resumes, resumed } => {
+    fn handle_event(&mut self, id: ConnectionId, session_event: SessionEvent) {
+        match session_event {
+            SessionEvent::Discarded(state) => self.handle_discarded(id, &state),
+            SessionEvent::Claimed { first_claim, resumes, resumed } => {
                 self.handle_claimed(id, first_claim, resumes, resumed)
             }
-            News::NeedsRecord => self.handle_needs_record(id),
-            News::Saved(version) => self.connection(id).handle_saved(version),
-            News::Refused(code) => _ = self.fail_request(id, "storing the session", code),
-            News::Lost => {
+            SessionEvent::NeedsRecord => self.handle_needs_record(id),
+            SessionEvent::Saved(version) => self.connection(id).handle_saved(version),
+            SessionEvent::Refused(code) => _ = self.fail_request(id, "storing the session", code),
+            SessionEvent::Lost => {
                 let detail = "the session was closed while this node was out of reach, \
                               or another connection has it now";
                 self.fail(id, CloseCode::RequestFailed, reason::UNSPECIFIED_ERROR, detail.to_owned());
             }
-            News::TakenOver => {
+            SessionEvent::TakenOver => {
                 self.broker.turn().stats.add(Stat::MqttTakeovers, 1);
                 let code = CloseCode::TakenOver;
                 self.fail(id, code, reason::SESSION_TAKEN_OVER, code.sentence().to_owned());

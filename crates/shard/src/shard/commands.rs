@@ -11,7 +11,7 @@ use multibeam_broker::commands::switch::Switched;
 use multibeam_broker::config::ShardConfig;
 use multibeam_broker::feed::pages::Requester;
 use multibeam_broker::log::topic_log::Reader;
-use multibeam_broker::partition::{Reply, Role, StoreNews, WITHOUT_LEASE};
+use multibeam_broker::partition::{Reply, Role, StoreEvent, WITHOUT_LEASE};
 use multibeam_broker::subscription::prefetch::{GROUP, prefetch_commands};
 use multibeam_broker::turn::work;
 use multibeam_model::class::{ClassSet, PartitionId};
@@ -101,9 +101,9 @@ impl Shard {
             }
             ShardCommand::SentToPeer(messages) => self.outbox.handle_sent(messages),
             ShardCommand::FromStore(reply) => match self.partitions().handle_store_reply(*reply) {
-                StoreNews::Nothing => {}
-                StoreNews::Synced(ids) => ids.iter().for_each(|id| self.update_partition(*id, false, now)),
-                StoreNews::Page(number, page) => self.feeds().handle_stored_page(number, page),
+                StoreEvent::Nothing => {}
+                StoreEvent::Synced(ids) => ids.iter().for_each(|id| self.update_partition(*id, false, now)),
+                StoreEvent::Page(number, page) => self.feeds().handle_stored_page(number, page),
             },
             ShardCommand::StoreStatus(status) => self.partitions.set_store_status(status, &self.turn),
             ShardCommand::Routes(routes) => {
@@ -120,7 +120,8 @@ impl Shard {
             }
             ShardCommand::Redirect(redirect) => {
                 self.subscriptions().set_redirect(redirect);
-                // The clients of the HTTP API are told at once, and those with a socket in `advance_sweeps`.
+                // The clients of the HTTP API are told at once, and those with a socket in
+                // `advance_client_scans`.
                 self.broker().announce_to_api();
             }
             ShardCommand::Balance { clients, to } => self.subscriptions().balance(clients, to),

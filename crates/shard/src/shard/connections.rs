@@ -19,7 +19,7 @@ use multibeam_broker::services::Services;
 use multibeam_broker::subscription::{Loss, SubscriptionsState};
 use multibeam_model::identity::ClientAddress;
 use multibeam_model::{ConnectionId, Time};
-use multibeam_token::{CertificateChain, Proofs};
+use multibeam_token::{AuthMethods, CertificateChain};
 use multibeam_wire::CloseCode;
 use std::time::Duration;
 
@@ -81,9 +81,10 @@ impl Shard {
         self.clients.require_own_token(id);
     }
 
-    /// The listener of the connection requires these proofs. This has to be called before its first input.
-    pub fn set_required_proofs(&mut self, id: ConnectionId, required: Proofs) {
-        self.clients.set_required_proofs(id, required);
+    /// The listener of the connection requires these authentication methods. This has to be called before its
+    /// first input.
+    pub fn set_required_auth_methods(&mut self, id: ConnectionId, required: AuthMethods) {
+        self.clients.set_required_auth_methods(id, required);
     }
 
     /// The client has presented a valid certificate with this common name.

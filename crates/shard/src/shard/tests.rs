@@ -5,10 +5,10 @@ mod attempts;
 mod commit;
 mod ends;
 mod generations;
-mod intake;
 mod peers;
 mod probe;
 mod proxy;
+mod publish_queue;
 mod readers;
 mod restarts;
 mod seals;
@@ -145,7 +145,7 @@ fn turn(
 ) -> Vec<(ShardId, Command)> {
     shard.turn_started(now);
     [READER, RUNTIME, LINKS].into_iter().for_each(|thread| shard.set_quota(thread, free));
-    shard.advance_sweeps(usize::MAX);
+    shard.advance_client_scans(usize::MAX);
     commands.into_iter().for_each(|(from, command)| shard.command(from, command, now));
     shard.tick(now);
     shard.commit_publishes(true, now);

@@ -1,7 +1,7 @@
 //! [`BlockCache`]: the blocks that pages have read from the file lately.
 //!
 //! A page meets a block once for each of its topics, and the lanes of a group read the same blocks. A flush
-//! may replace blocks, so its end empties the cache. Sweeps, repairs and copies always read the file.
+//! may replace blocks, so its end empties the cache. Compactions, repairs and copies always read the file.
 
 use crate::replica::Block;
 use multibeam_wire::Offset;

@@ -1,7 +1,7 @@
 //! Export: reads the pages of a backup while the node runs.
 //!
 //! The store reads them like the chunks for a replica that catches up, so a slow client holds up no flush.
-//! Only the sweeps of the partition that is being read wait, because they would remove messages whose
+//! Only the compactions of the partition that is being read wait, because they would remove messages whose
 //! replacements come after the end of the backup.
 
 use super::source::ReplicaSource;
@@ -23,7 +23,7 @@ use tracing::debug;
 /// A page ends after this many bytes. It may share a link between two nodes with the consensus.
 const PAGE_BYTES_MAX: usize = 2 << 20;
 
-/// Sweeps take a backup for abandoned if it has asked for no page for this long.
+/// Compactions take a backup for abandoned if it has asked for no page for this long.
 const NEXT_PAGE_MAX: Duration = Duration::from_mins(2);
 
 /// A page of messages has up to this many chunks.
@@ -34,16 +34,16 @@ const READ_STEP: u32 = 4096;
 
 type Values = Vec<(Offset, Arc<Entry>)>;
 
-/// Keeps the sweeps of a replica waiting while a backup reads it.
+/// Keeps the compactions of a replica waiting while a backup reads it.
 #[derive(Debug)]
-pub(super) struct SweepPause {
-    /// The commit offset when it began. No sweep has removed a message for the sake of a later one.
+pub(super) struct CompactionPause {
+    /// The commit offset when it began. No compaction has removed a message for the sake of a later one.
     since: Offset,
     /// `None` after each page, until the next maintenance, which knows the time.
     until: Option<Time>,
 }
 
-impl SweepPause {
+impl CompactionPause {
     /// Whether the pause still holds. The first call after each page starts its timeout.
     pub(super) fn poll_is_active(&mut self, now: Time) -> bool {
         now < *self.until.get_or_insert(now + NEXT_PAGE_MAX)
@@ -125,8 +125,8 @@ impl MessageStore {
     }
 
     /// Reads a page of a backup. After [`ExportError::Failed`], the next maintenance fails too, so that the
-    /// node stops. The sweeps of the partition, which remove old messages, pause until its last page is read
-    /// or the backup is abandoned.
+    /// node stops. The compactions of the partition, which remove old messages, pause until its last page is
+    /// read or the backup is abandoned.
     ///
     /// # Errors
     /// See [`ExportError`].
@@ -150,7 +150,7 @@ impl MessageStore {
         if !has_all() {
             return Err(ExportError::Gone);
         }
-        self.pause_sweeps(cursor)?;
+        self.pause_compactions(cursor)?;
         let page = match &cursor.section {
             Section::Start => self.export_values(&context, cursor, "", None),
             Section::Values { after, last } => self.export_values(&context, cursor, after, Some(last)),
@@ -167,17 +167,17 @@ impl MessageStore {
         if has_all() { page } else { Err(ExportError::Gone) }
     }
 
-    /// Begins or renews the pause of a replica's sweeps, and returns [`SweepPause::since`].
-    fn pause_sweeps(&self, cursor: &Cursor) -> Result<Offset, ExportError> {
+    /// Begins or renews the pause of a replica's compactions, and returns [`CompactionPause::since`].
+    fn pause_compactions(&self, cursor: &Cursor) -> Result<Offset, ExportError> {
         if let Some(pause) = lock(&self.state).exported.get_mut(&cursor.partition) {
             pause.until = None;
             return Ok(pause.since);
         }
-        // A step of a sweep that is running holds this lock.
+        // A step of a compaction that is running holds this lock.
         let _catalog = lock(&self.catalog);
         let since = self.commit(cursor.partition, cursor.generation).ok_or(ExportError::Gone)?;
         debug!(partition = %cursor.partition, since = since.0, "pausing sweeps for a backup");
-        lock(&self.state).exported.insert(cursor.partition, SweepPause { since, until: None });
+        lock(&self.state).exported.insert(cursor.partition, CompactionPause { since, until: None });
         Ok(since)
     }
 
@@ -205,9 +205,9 @@ impl MessageStore {
             bytes += chunk.retained.iter().map(|retained| retained.entry.bytes()).sum::<usize>();
             chunks.push(chunk);
         }
-        // If the sweeps have not waited all the time, the backup needs the messages that have displaced those
-        // that it came for.
-        let end = end.max(self.pause_sweeps(cursor)?);
+        // If the compactions have not waited all the time, the backup needs the messages that have displaced
+        // those that it came for.
+        let end = end.max(self.pause_compactions(cursor)?);
         let next = (after < end).then_some(Cursor { end, section: Section::Messages { after }, ..*cursor });
         Ok(Page { chunks, next, ..Page::default() })
     }

@@ -38,14 +38,14 @@ pub(super) struct Changes {
 }
 
 impl MessageStore {
-    /// Stores all that the batches so far have changed, without sweeps or checkpoints. Returns the new
+    /// Stores all that the batches so far have changed, without compactions or checkpoints. Returns the new
     /// summaries by the numbers of their replicas.
     pub(super) fn flush_now(&self, catalog: &mut Catalog) -> Result<Vec<(u64, Summary)>, StorageError> {
         self.flush(catalog, &Vec::new(), Priority::Normal, |_, _, _| Ok(()))
     }
 
     /// As [`MessageStore::flush_now`]. The transaction begins with `chores`, and also stores the blocks of
-    /// sweeps and repairs in `rewrites`. Afterwards, the journal may overwrite the batches.
+    /// compactions and repairs in `rewrites`. Afterwards, the journal may overwrite the batches.
     pub(super) fn flush(
         &self,
         catalog: &mut Catalog,

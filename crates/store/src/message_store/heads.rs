@@ -130,20 +130,29 @@ impl MessageStore {
 
     /// Archives heads of the replicas that have most, until enough memory is free or it has used the bytes of
     /// one step. Returns whether it has done anything. The catalog has to be locked. This also deletes heads
-    /// that have long had no messages, as of the time `horizon_ms`. The caller has to flush the result.
-    pub(super) fn archive_heads(&self, context: &Context, horizon_ms: u64) -> Result<bool, StorageError> {
+    /// that have long had no messages, as of the time `retention_clock_ms`. The caller has to flush the
+    /// result.
+    pub(super) fn archive_heads(
+        &self,
+        context: &Context,
+        retention_clock_ms: u64,
+    ) -> Result<bool, StorageError> {
         let free_bytes = lock(&self.state).metrics.usage.map_or(u64::MAX, |usage| usage.free_bytes);
         // The replaced blocks are freed only after the flush.
-        let bytes_max = (self.settings.sweeps.step_bytes as u64).min(free_bytes / 4) as usize;
+        let bytes_max = (self.settings.compactions.step_bytes as u64).min(free_bytes / 4) as usize;
         let mut bytes = 0;
         while bytes < bytes_max
-            && let Some(partition) = self.next_archived(context, horizon_ms)
+            && let Some(partition) = self.next_archived(context, retention_clock_ms)
         {
             // A write may have deleted the replica since it was chosen.
             let Some(mut source) = ReplicaSource::new(self, partition) else { continue };
             let retention = context.classes.class(partition.class).retain;
-            match replica::archive_heads(&mut source, retention, horizon_ms, self.settings.sweeps.block_bytes)
-            {
+            match replica::archive_heads(
+                &mut source,
+                retention,
+                retention_clock_ms,
+                self.settings.compactions.block_bytes,
+            ) {
                 Ok(written) => bytes += written,
                 Err(error) => error.fail_if_fatal()?,
             }
@@ -153,14 +162,14 @@ impl MessageStore {
 
     /// The replica in which to archive next: the one with the most heads if memory is short, and otherwise
     /// one with empty heads that are overdue for deletion.
-    fn next_archived(&self, context: &Context, horizon_ms: u64) -> Option<PartitionId> {
+    fn next_archived(&self, context: &Context, retention_clock_ms: u64) -> Option<PartitionId> {
         let state = lock(&self.state);
         let next = if state.head_pressure(self.settings.topics_bytes_max) > Pressure::None {
             state.logs().max_by_key(|(_, log)| log.head_bytes())
         } else {
-            state
-                .logs()
-                .find(|(id, log)| log.has_obsolete_heads(context.classes.class(id.class).retain, horizon_ms))
+            state.logs().find(|(id, log)| {
+                log.has_obsolete_heads(context.classes.class(id.class).retain, retention_clock_ms)
+            })
         };
         next.map(|(partition, _)| partition)
     }

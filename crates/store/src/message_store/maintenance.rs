@@ -1,9 +1,10 @@
 //! Maintenance: all that changes the file of messages. Each step is one transaction of a bounded size.
 //!
 //! A *flush* stores what the batches of the journal have changed: new blocks, and a *summary* of each
-//! replica's state. A *checkpoint* merges the summaries of a replica. A *sweep* rewrites blocks without the
-//! messages that are no longer retained, and a *repair* replaces a block whose checksum is wrong. Ages are
-//! measured at the *horizon*, which is the present time as far as the store believes its wall clock.
+//! replica's state. A *checkpoint* merges the summaries of a replica. A *compaction* rewrites blocks without
+//! the messages that are no longer retained, and a *repair* replaces a block whose checksum is wrong. Ages
+//! are measured at the *retention clock*, which is the present time as far as the store believes its wall
+//! clock.
 
 use super::flush::{Changes, Rewrites};
 use super::heads::Pressure;
@@ -11,8 +12,8 @@ use super::source::{ReplicaSource, Unreadable};
 use super::{MessageStore, SPACE_INTERVAL, lock};
 use crate::catalog::Catalog;
 use crate::error::StorageError;
-use crate::replica::{self, Rewrite, Source, SweepLimits};
-use crate::settings::{SWEPT_PER_FLUSHED, StoreSettings};
+use crate::replica::{self, CompactionLimits, Rewrite, Source};
+use crate::settings::{COMPACTED_PER_FLUSHED, StoreSettings};
 use multibeam_model::Time;
 use multibeam_model::class::PartitionId;
 use multibeam_model::store::{Context, Damage, Space};
@@ -37,9 +38,9 @@ struct Repairs {
 }
 
 impl MessageStore {
-    /// Does one step of the work that is due: repairs, sweeps, checkpoints, and a flush of the journal. It
-    /// also advances the horizon, and sets the time of the next call. If the volume has no space for a flush,
-    /// it changes nothing in the file.
+    /// Does one step of the work that is due: repairs, compactions, checkpoints, and a flush of the journal.
+    /// It also advances the retention clock, and sets the time of the next call. If the volume has no space
+    /// for a flush, it changes nothing in the file.
     ///
     /// # Errors
     /// See [`StorageError`].
@@ -58,13 +59,13 @@ impl MessageStore {
         if is_full || state.status.is_nearly_full {
             // At the first maintenance after a start, this believes a long downtime at once, so that old
             // messages can be removed.
-            state.horizon.handle_full_disk(now, wall_ms);
+            state.retention_clock.handle_full_disk(now, wall_ms);
         }
-        let horizon_ms = state.horizon.advance(now, wall_ms, is_empty);
-        catalog.horizon = state.horizon.stored();
-        // Leaders use the horizon, in the status of the store, to tell when a wrong clock has dated a
+        let retention_clock_ms = state.retention_clock.advance(now, wall_ms, is_empty);
+        catalog.retention_clock = state.retention_clock.stored();
+        // Leaders use the retention clock, in the status of the store, to tell when a wrong clock has dated a
         // message.
-        state.announce_horizon();
+        state.announce_retention_clock();
         // Free space matters more than the fixed end of a backup.
         state.exported.retain(|partition, pause| {
             let continues = pause.poll_is_active(now) && !is_full;
@@ -80,7 +81,7 @@ impl MessageStore {
         state.last_flush_bytes = 0;
         let can_flush = state.can_flush();
         drop(state);
-        let has_more = can_flush && self.step(&mut catalog, &context, now, horizon_ms, wall_ms)?;
+        let has_more = can_flush && self.step(&mut catalog, &context, now, retention_clock_ms, wall_ms)?;
         self.check_space(now)?;
         let mut state = lock(&self.state);
         let pause = match state.status.space {
@@ -134,7 +135,7 @@ impl MessageStore {
         self.finish(&mut lock(&self.catalog))
     }
 
-    /// Flushes the journal for the last time, and records that `process` has closed its proven replicas in
+    /// Flushes the journal for the last time, and records that `process` has closed its validated replicas in
     /// order, so that the next process can trust them at once (D18). No later write may be acknowledged.
     ///
     /// # Errors
@@ -145,11 +146,11 @@ impl MessageStore {
         // Only a replica that has accepted a leader's tail in this process is known to be current. If the
         // others were listed too, a disk that went back to a snapshot would be trusted after one start and
         // one stop.
-        let proven = lock(&self.state).proven.clone();
-        debug!(proven = proven.len(), "closing the store");
-        // A process that has never joined has no proven replica, and leaves the record of its predecessor.
-        if !proven.is_empty() {
-            catalog.closed = Some((process, proven));
+        let validated = lock(&self.state).validated.clone();
+        debug!(validated = validated.len(), "closing the store");
+        // A process that has never joined has no validated replica, and leaves the record of its predecessor.
+        if !validated.is_empty() {
+            catalog.closed = Some((process, validated));
         }
         self.finish(&mut catalog)
     }
@@ -183,21 +184,21 @@ impl MessageStore {
         Ok(())
     }
 
-    /// Prepares repairs, sweeps and moves of heads, and stores their results with a flush if there are any,
-    /// or if a flush is due. Returns whether work is left.
+    /// Prepares repairs, compactions and moves of heads, and stores their results with a flush if there are
+    /// any, or if a flush is due. Returns whether work is left.
     fn step(
         &self,
         catalog: &mut Catalog,
         context: &Context,
         now: Time,
-        horizon_ms: u64,
+        retention_clock_ms: u64,
         wall_ms: u64,
     ) -> Result<bool, StorageError> {
         let Repairs { mut rewrites, replaced } = self.build_repairs(wall_ms)?;
-        let is_sweeping = self.sweep(context, horizon_ms, wall_ms, &mut rewrites)?;
+        let is_compacting = self.compact(context, retention_clock_ms, wall_ms, &mut rewrites)?;
         // The head of a topic names its last record. Idle heads move from memory to the file when their
         // budget is short.
-        let has_archived = self.archive_heads(context, horizon_ms)?;
+        let has_archived = self.archive_heads(context, retention_clock_ms)?;
         let has_chores = |catalog: &Catalog| {
             let mut replicas = catalog.replicas.values();
             !catalog.garbage.is_empty()
@@ -214,14 +215,14 @@ impl MessageStore {
             let priority = state.flush_priority(&rewrites);
             drop(state);
             self.flush(catalog, &rewrites, priority, |transaction, catalog, changes| {
-                catalog.collect_garbage(transaction, self.settings.sweeps.step_bytes)?;
-                self.write_checkpoints(transaction, catalog, changes, context, horizon_ms)
+                catalog.collect_garbage(transaction, self.settings.compactions.step_bytes)?;
+                self.write_checkpoints(transaction, catalog, changes, context, retention_clock_ms)
             })?;
             state = lock(&self.state);
         }
         // This follows the flush, because a read would otherwise still find the damaged block.
         replaced.into_iter().for_each(|(damage, to)| state.end_repair(damage, to));
-        Ok(is_sweeping || has_chores(catalog))
+        Ok(is_compacting || has_chores(catalog))
     }
 
     /// Turns the messages that other replicas have sent into blocks. A repair that is no longer needed is
@@ -275,61 +276,67 @@ impl MessageStore {
         Ok(repairs)
     }
 
-    /// Advances the sweeps that are due, until it has read the bytes of one step. Returns whether it has done
-    /// anything. The new blocks are added to `rewrites`, and have to be stored with the next flush.
-    fn sweep(
+    /// Advances the compactions that are due, until it has read the bytes of one step. Returns whether it has
+    /// done anything. The new blocks are added to `rewrites`, and have to be stored with the next flush.
+    fn compact(
         &self,
         context: &Context,
-        horizon_ms: u64,
+        retention_clock_ms: u64,
         wall_ms: u64,
         rewrites: &mut Rewrites,
     ) -> Result<bool, StorageError> {
         let state = lock(&self.state);
         // While publishes are refused, the space of purged messages is freed at once.
         let is_scarce = !state.status.refused_bytes.is_empty();
-        let purge_interval = if is_scarce { Duration::ZERO } else { self.settings.sweeps.purge_interval };
-        let step_bytes =
-            state.paced(self.settings.sweeps.step_bytes).max(SWEPT_PER_FLUSHED * state.unflushed_bytes);
-        // A sweep would stop at a damaged block, and would remove messages that a running backup still needs.
+        let purge_interval =
+            if is_scarce { Duration::ZERO } else { self.settings.compactions.purge_interval };
+        let step_bytes = state
+            .paced(self.settings.compactions.step_bytes)
+            .max(COMPACTED_PER_FLUSHED * state.unflushed_bytes);
+        // A compaction would stop at a damaged block, and would remove messages that a running backup still
+        // needs.
         let partitions = state.replicas.keys().filter(|id| {
             context.classes.has_replicas(**id) && !state.is_damaged(**id) && !state.exported.contains_key(*id)
         });
         let mut partitions: Vec<PartitionId> = partitions.copied().collect();
         // The partitions are served round-robin, so that a busy one does not keep the others from being
-        // swept.
-        let first = partitions.partition_point(|id| *id < state.next_swept);
+        // compacted.
+        let first = partitions.partition_point(|id| *id < state.next_compacted);
         partitions.rotate_left(first);
         drop(state);
         let mut read_bytes = 0;
         for partition in partitions {
-            // A sweep brings the heads of what it removes into memory.
+            // A compaction brings the heads of what it removes into memory.
             if read_bytes >= step_bytes
                 || lock(&self.state).head_pressure(self.settings.topics_bytes_max) == Pressure::Full
             {
-                lock(&self.state).next_swept = partition;
+                lock(&self.state).next_compacted = partition;
                 break;
             }
-            let limits =
-                SweepLimits { purge_interval, step_bytes: step_bytes - read_bytes, ..self.settings.sweeps };
-            // A write may delete or replace the replica at any time, and it then needs no sweep.
+            let limits = CompactionLimits {
+                purge_interval,
+                step_bytes: step_bytes - read_bytes,
+                ..self.settings.compactions
+            };
+            // A write may delete or replace the replica at any time, and it then needs no compaction.
             let Some(mut source) = ReplicaSource::new(self, partition) else { continue };
             let is_due = source.with_log(|log| {
                 log.handle_classes(partition, &context.classes);
-                let was_sweeping = log.is_sweeping();
-                let is_sweeping = log.begin_sweep_if_due(horizon_ms, &limits);
-                if is_sweeping && !was_sweeping {
+                let was_compacting = log.is_compacting();
+                let is_compacting = log.begin_compaction_if_due(retention_clock_ms, &limits);
+                if is_compacting && !was_compacting {
                     debug!(%partition, bytes = log.bytes(), "beginning a sweep");
                 }
-                is_sweeping
+                is_compacting
             });
             if !is_due.unwrap_or(false) {
                 continue;
             }
             let mut rewrite = Rewrite::default();
-            let result = replica::sweep(&mut source, horizon_ms, wall_ms, &limits, &mut rewrite);
+            let result = replica::compact(&mut source, retention_clock_ms, wall_ms, &limits, &mut rewrite);
             let kept_bytes: usize = rewrite.blocks.iter().map(|block| block.bytes()).sum();
             match result {
-                // The blocks before one that needs a repair are swept, and their heads already say so.
+                // The blocks before one that needs a repair are compacted, and their heads already say so.
                 Ok(()) | Err(Unreadable::NeedsRepair(_)) if !rewrite.removed.is_empty() => {
                     debug!(
                         %partition,
@@ -355,12 +362,12 @@ impl MessageStore {
         catalog: &mut Catalog,
         changes: &Changes,
         context: &Context,
-        horizon_ms: u64,
+        retention_clock_ms: u64,
     ) -> Result<(), StorageError> {
         let committed = self.messages.begin_read()?;
         let mut read_bytes = 0;
         for (number, listed) in &mut catalog.replicas {
-            if read_bytes < self.settings.sweeps.step_bytes
+            if read_bytes < self.settings.compactions.step_bytes
                 && listed.needs_checkpoint(self.settings.summary_bytes_min)
             {
                 read_bytes += listed.bytes();
@@ -369,7 +376,7 @@ impl MessageStore {
                 // This drops deleted and expired last values, and the sequence numbers beyond the partition's
                 // part of the limit.
                 merged.trim(
-                    horizon_ms,
+                    retention_clock_ms,
                     self.settings.numbers_max / partitions,
                     self.settings.idempotency_window,
                 );

@@ -71,7 +71,7 @@ impl MessageStore {
         let mut summaries = BTreeMap::new();
         for (number, listed) in &mut catalog.replicas {
             let mut summary = listed.read(&transaction, *number)?;
-            let log = StoredLog::restore(&mut summary, settings.sweeps.block_bytes, catalog.cell_key);
+            let log = StoredLog::restore(&mut summary, settings.compactions.block_bytes, catalog.cell_key);
             state.insert(listed.partition, *number, log);
             summaries.insert(*number, summary);
         }
@@ -81,8 +81,8 @@ impl MessageStore {
         journal.release_spare_space()?;
         // The replay has applied OPENs of an earlier process. Only one that this process accepts proves that
         // the disk has not gone back to an earlier state.
-        state.proven.clear();
-        state.announce_horizon();
+        state.validated.clear();
+        state.announce_retention_clock();
         let store = Self {
             id: StoreId(catalog.store_id),
             settings,
@@ -146,10 +146,10 @@ fn open_journal(
         return Err(StorageError::Incomplete("the file 'journal' is missing or empty"));
     }
     let read = |key| Ok(tables::read_document(messages, key)?.value);
-    let replay = |batch: &_| state.replay(batch, settings.sweeps.block_bytes, read);
+    let replay = |batch: &_| state.replay(batch, settings.compactions.block_bytes, read);
     let (journal, ending) = Journal::open(disk, ring, catalog.flushed, replay)?;
     // This does not depend on the settings, because the node may have joined a cluster since its crash.
-    state.skip_reservations(settings.sweeps.block_bytes, read)?;
+    state.skip_reservations(settings.compactions.block_bytes, read)?;
     match ending {
         Ending::Intact => {}
         Ending::Foreign => {
@@ -191,7 +191,7 @@ fn open_journal(
 fn restored(catalog: &Catalog, summaries: BTreeMap<u64, Summary>) -> Restored {
     let restore = |(number, summary): (u64, Summary)| {
         let partition = catalog.replicas.get(&number)?.partition;
-        let closed = catalog.closed.as_ref().filter(|(_, proven)| proven.contains(&partition));
+        let closed = catalog.closed.as_ref().filter(|(_, validated)| validated.contains(&partition));
         let closed_by = closed.map(|(process, _)| *process);
         Some((partition, RestoredReplica { closed_by, ..summary.into_restored() }))
     };

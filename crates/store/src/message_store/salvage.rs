@@ -105,7 +105,7 @@ fn load(
     settings: &StoreSettings,
     report: &mut Salvage,
 ) -> Result<(Catalog, BTreeMap<PartitionId, Replica>), StorageError> {
-    let block_bytes = settings.sweeps.block_bytes;
+    let block_bytes = settings.compactions.block_bytes;
     let FoundCatalog { mut catalog, is_latest } = source.catalog()?;
     let mut state = State::new(&catalog, settings);
     let mut summaries = BTreeMap::new();

@@ -57,11 +57,11 @@ impl State {
         // Copies go with their originals or with their plan, and must not cost any topic its messages (P16).
         let used_bytes = fill.used_bytes.saturating_sub(self.file_use.space_of(self.copied_bytes()));
         let fill = Fill { used_bytes, ..fill };
-        let now_ms = self.horizon.trusted_ms().unwrap_or(0);
-        // Without a flush, no sweep would follow a step.
-        let can_sweep = self.status.space < Space::Full && self.can_flush();
+        let now_ms = self.retention_clock.trusted_ms().unwrap_or(0);
+        // Without a flush, no compaction would follow a step.
+        let can_compact = self.status.space < Space::Full && self.can_flush();
         let logs = self.replicas.iter_mut().map(|(partition, replica)| (*partition, &mut replica.log));
-        let shortened = plan_shortening(logs, can_sweep.then_some(fill), now, now_ms);
+        let shortened = plan_shortening(logs, can_compact.then_some(fill), now, now_ms);
         match (self.status.shortened.is_empty(), shortened.is_empty()) {
             (true, false) => tracing::warn!(
                 "the messages have taken half of the space on the disk, so the largest topics lose their \
@@ -93,7 +93,7 @@ impl State {
             let reserve = self.reserve_of(usage);
             self.journal_bytes_max = settings.journal_bytes.min((reserve / JOURNAL_PART).max(1) as usize);
             let used_bytes = self.content_bytes();
-            // The file seldom shrinks, but the pages that sweeps have freed are used again.
+            // The file seldom shrinks, but the pages that compactions have freed are used again.
             let reusable_bytes = file_bytes.saturating_sub(fill.used_bytes);
             let needed_bytes = reserve + 2 * self.unflushed_bytes as u64;
             // Space inside the file counts for at most a third of the reserve, so publishes are refused

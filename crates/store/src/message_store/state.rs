@@ -1,10 +1,10 @@
 //! [`State`]: what the store keeps in memory.
 //!
-//! The *head* of a topic names its last record. The *horizon* is the present time, as far as the store
-//! believes its wall clock.
+//! The *head* of a topic names its last record. The *retention clock* is the present time, as far as the
+//! store believes its wall clock.
 
 use super::block_cache::BlockCache;
-use super::horizon::Horizon;
+use super::retention_clock::RetentionClock;
 use crate::catalog::Catalog;
 use crate::disk::Usage;
 use crate::error::StorageError;
@@ -29,7 +29,7 @@ const FLUSH_BYTES_MIN: u64 = 4 << 20;
 /// Counters and gauges of the message store. Sizes are in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StoreMetrics {
-    /// The stored messages, including those that a sweep will remove.
+    /// The stored messages, including those that a compaction will remove.
     pub message_bytes: u64,
     /// The file of messages and its volume, if that is known.
     pub usage: Option<Usage>,
@@ -42,7 +42,7 @@ pub struct StoreMetrics {
     pub topic_bytes: u64,
     pub written_bytes: u64,
     pub flushes: u64,
-    /// Blocks that were read from the file, for subscribers, other replicas and sweeps.
+    /// Blocks that were read from the file, for subscribers, other replicas and compactions.
     pub blocks_read: u64,
     /// Blocks that are known to be damaged and are not repaired yet.
     pub damaged_blocks: u64,
@@ -65,7 +65,7 @@ pub(super) struct State {
     pub(super) replicas: BTreeMap<PartitionId, Replica>,
     /// The replicas that have accepted the tail of a leader (an OPEN) since the store was opened. That proves
     /// that the disk has not gone back to an earlier state (D18).
-    pub(super) proven: BTreeSet<PartitionId>,
+    pub(super) validated: BTreeSet<PartitionId>,
     pub(super) last_number: u64,
     /// This setting can change while the store is open.
     pub(super) reserve_bytes: u64,
@@ -92,7 +92,7 @@ pub(super) struct State {
     /// Whether the file says so already.
     pub(super) has_level_2_format: bool,
     /// The replicas that a backup is reading.
-    pub(super) exported: BTreeMap<PartitionId, super::export::SweepPause>,
+    pub(super) exported: BTreeMap<PartitionId, super::export::CompactionPause>,
     /// The newest context that a shard has sent.
     pub(super) context: Option<Context>,
     /// The classes that the last flush has stored.
@@ -108,14 +108,14 @@ pub(super) struct State {
     pub(super) head_bytes: usize,
     /// The size of all summaries.
     pub(super) summary_bytes: u64,
-    pub(super) horizon: Horizon,
+    pub(super) retention_clock: RetentionClock,
     pub(super) next_maintenance: Time,
     pub(super) next_flush: Time,
     pub(super) next_space_check: Time,
     /// [`StoreMetrics::written_bytes`] at the last check of the space.
     pub(super) checked_bytes: u64,
-    /// The partition with which the next step of sweeps begins.
-    pub(super) next_swept: PartitionId,
+    /// The partition with which the next step of compactions begins.
+    pub(super) next_compacted: PartitionId,
 }
 
 impl State {
@@ -132,7 +132,7 @@ impl State {
             file_use: catalog.file_use.unwrap_or_default(),
             needs_level_2: catalog.file_use.is_some(),
             has_level_2_format: catalog.file_use.is_some(),
-            horizon: Horizon::new(catalog.horizon),
+            retention_clock: RetentionClock::new(catalog.retention_clock),
             stored_classes: catalog.classes.clone().map(|(_, classes)| classes),
             ..Self::default()
         }
@@ -175,7 +175,7 @@ impl State {
                 }
                 Change::Open { .. } => {
                     // A leader has confirmed the log, so an orderly close may record it as current (D18).
-                    self.proven.insert(*partition);
+                    self.validated.insert(*partition);
                     self.apply_to_log(*partition, change);
                 }
                 Change::Append(_)
@@ -212,7 +212,7 @@ impl State {
     /// Removes a replica from memory. The next flush notices that, and later ones remove its blocks.
     fn remove(&mut self, partition: PartitionId) {
         self.replicas.remove(&partition);
-        self.proven.remove(&partition);
+        self.validated.remove(&partition);
         self.end_damage(partition);
     }
 
@@ -283,9 +283,9 @@ impl State {
         self.applied.bytes_since(self.flushed)
     }
 
-    /// Tells the shards how far the horizon has got.
-    pub(super) fn announce_horizon(&mut self) {
-        let trusted_ms = self.horizon.trusted_ms();
+    /// Tells the shards how far the retention clock has got.
+    pub(super) fn announce_retention_clock(&mut self) {
+        let trusted_ms = self.retention_clock.trusted_ms();
         if trusted_ms != self.status.trusted_ms {
             Arc::make_mut(&mut self.status).trusted_ms = trusted_ms;
         }

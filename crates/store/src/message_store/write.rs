@@ -63,7 +63,7 @@ impl MessageStore {
             Written::WithoutSync
         } else if is_deferred {
             let mut state = self.lock_with_heads(&batch)?;
-            state.apply(&batch, self.settings.sweeps.block_bytes);
+            state.apply(&batch, self.settings.compactions.block_bytes);
             state.deferral.push(batch.changes);
             Written::WithoutSync
         } else {
@@ -122,7 +122,7 @@ impl MessageStore {
         }
         // This first reads the archived heads of the batch's topics from the file.
         let mut state = self.lock_with_heads(&batch)?;
-        state.apply(&batch, self.settings.sweeps.block_bytes);
+        state.apply(&batch, self.settings.compactions.block_bytes);
         state.applied = journal.end();
         state.unflushed_bytes += encoded.len();
         state.metrics.written_bytes += encoded.len() as u64;

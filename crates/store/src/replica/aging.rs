@@ -2,8 +2,8 @@
 //! (D22).
 //!
 //! The leader states that in a *trim*, an entry of the log, so that all replicas remove the same messages.
-//! During its *burst*, a young message is retained even if its topic exceeds the limits. The *horizon* is the
-//! present time, as far as the store believes its wall clock.
+//! During its *burst*, a young message is retained even if its topic exceeds the limits. The *retention
+//! clock* is the present time, as far as the store believes its wall clock.
 
 use super::reader::{Reader, Source};
 use super::stored_log::StoredLog;
@@ -13,8 +13,8 @@ use multibeam_model::trim::{Limits, Trim};
 use multibeam_wire::Offset;
 use std::time::Duration;
 
-/// While only few messages have outlived their time to live, a trim follows after this long. The weekly sweep
-/// then frees them.
+/// While only few messages have outlived their time to live, a trim follows after this long. The weekly
+/// compaction then frees them.
 const FEW_EXPIRED_AFTER_MS: u64 = 86_400_000;
 
 /// A replica with times to live is checked at least this often, because it only estimates when they end.
@@ -22,7 +22,7 @@ const EXPIRY_CHECK_MS: u64 = 3_600_000;
 
 /// What the times to live of a replica mean for its trims.
 struct Expiry {
-    /// A sweep could free space if it knew that the time has passed.
+    /// A compaction could free space if it knew that the time has passed.
     is_due: bool,
     /// When that may change.
     next_ms: Option<u64>,
@@ -40,15 +40,15 @@ impl StoredLog {
     /// Whether some messages may be retained only because they belong to a burst. Otherwise the end of a
     /// burst removes nothing.
     fn may_have_surplus(&self) -> bool {
-        let sweeps = &self.header.sweeps;
-        // These amounts are incomplete during a sweep, and after a change of the limits.
-        sweeps.displaced_bytes + sweeps.surplus_bytes > 0
-            || sweeps.is_unfinished
+        let compactions = &self.header.compactions;
+        // These amounts are incomplete during a compaction, and after a change of the limits.
+        compactions.displaced_bytes + compactions.surplus_bytes > 0
+            || compactions.is_unfinished
             || self.header.trims.changed_at().is_some()
     }
 
-    /// Decides whether the times to live call for a trim at `time_ms`. A sweep removes an expired message
-    /// only once a committed trim has stated a time after its expiry.
+    /// Decides whether the times to live call for a trim at `time_ms`. A compaction removes an expired
+    /// message only once a committed trim has stated a time after its expiry.
     fn expiry(&self, time_ms: u64) -> Expiry {
         let expiring = &self.header.expiring;
         let trimmed_ms = self.header.trims.present.time_ms;
@@ -56,8 +56,8 @@ impl StoredLog {
         // A trim costs an entry in the log of each replica, so it waits until it frees much, or for a day.
         let is_worth_a_trim =
             expired_bytes > self.bytes() / 2 || time_ms >= trimmed_ms + FEW_EXPIRED_AFTER_MS;
-        // A complete sweep counts the times to live again, and may not have reached them yet.
-        let next_ms = if self.header.sweeps.is_unfinished {
+        // A complete compaction counts the times to live again, and may not have reached them yet.
+        let next_ms = if self.header.compactions.is_unfinished {
             Some(time_ms)
         } else {
             let latest_ms = (!expiring.is_empty()).then_some(time_ms + EXPIRY_CHECK_MS);
@@ -70,11 +70,11 @@ impl StoredLog {
 
 impl<S: Source> Reader<'_, S> {
     /// The trim that applies these limits. Deleting can't be undone, so its time has passed both by the
-    /// agreed clock of the cluster and by the horizon of this store. The result also says whether it is
-    /// needed now, and when the next one will be. It changes nothing: the leader has to append it.
+    /// agreed clock of the cluster and by the retention clock of this store. The result also says whether it
+    /// is needed now, and when the next one will be. It changes nothing: the leader has to append it.
     pub(super) fn next_trim(&mut self, limits: Limits, agreed_ms: u64) -> Result<NextTrim, S::Error> {
         let last = self.rule.trims.present;
-        let time_ms = self.horizon_ms.min(agreed_ms);
+        let time_ms = self.retention_clock_ms.min(agreed_ms);
         let burst = Some(limits.retention.burst).filter(|burst| !burst.is_zero());
         let aged = self.find_older(limits.retention.age, time_ms, last.aged_to)?;
         // Messages that are too old are gone anyway, so the end of their burst need not be searched.
@@ -119,7 +119,7 @@ impl<S: Source> Reader<'_, S> {
             if let Some(record) = block.records().find(|record| record.offset > after) {
                 return Ok(Some(record.time_ms));
             }
-            // Sweeps and entries with only a trim leave offsets without records, so the search goes on.
+            // Compactions and entries with only a trim leave offsets without records, so the search goes on.
             reached = block.to;
         }
         Ok(None)

@@ -70,8 +70,8 @@ impl Run {
 
 impl Totals {
     /// For a repaired record whose neighbours can't be read either, and for a copied one whose predecessor
-    /// may be lost. No limit by count or size applies to it, until a sweep has derived its totals or removed
-    /// a later message of its topic.
+    /// may be lost. No limit by count or size applies to it, until a compaction has derived its totals or
+    /// removed a later message of its topic.
     pub(super) const UNKNOWN: Self = Self { messages: u64::MAX, bytes: u64::MAX, at_most_once: u64::MAX };
 
     /// The messages that do not have QoS 0.

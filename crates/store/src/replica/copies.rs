@@ -1,7 +1,7 @@
 //! Copies: messages for a replica that catches up or has a damaged block.
 //!
 //! Backups read the same chunks. The *head* of a topic has the offset of its last message and its log start
-//! offset. A *sweep* removes the records that are no longer retained from the blocks.
+//! offset. A *compaction* removes the records that are no longer retained from the blocks.
 
 use super::block::Record;
 use super::matches::{self, SortKey, SortedTopics};
@@ -72,7 +72,7 @@ impl<S: Source> Reader<'_, S> {
                         bytes += entry.bytes();
                         chunk.retained.push(Retained { offset: record.offset, prev, entry });
                     }
-                    // The record only waits for a sweep, so the receiver is told that it is removed.
+                    // The record only waits for a compaction, so the receiver is told that it is removed.
                     Scanned::Record(record, _) => {
                         removed.insert(record.topic.into(), record.offset);
                     }
@@ -85,8 +85,8 @@ impl<S: Source> Reader<'_, S> {
     }
 
     /// Adds to a chunk up to where its topics have lost messages, so that the receiver can report the same
-    /// gaps. `removed` has what the scan has seen. What sweeps have already removed is known only from the
-    /// heads. If that is too many topics, the chunk ends earlier, or is marked as uncertain in a repair.
+    /// gaps. `removed` has what the scan has seen. What compactions have already removed is known only from
+    /// the heads. If that is too many topics, the chunk ends earlier, or is marked as uncertain in a repair.
     fn add_removals(
         &mut self,
         chunk: &mut SnapshotChunk,
@@ -97,7 +97,7 @@ impl<S: Source> Reader<'_, S> {
         // A log start offset after the end of the chunk covers messages within it too.
         let end = Offset(u64::MAX);
         let all_topics = None;
-        let SortedTopics { topics: mut swept, complete_to: listed_to } = matches::sorted(
+        let SortedTopics { topics: mut compacted, complete_to: listed_to } = matches::sorted(
             self.source,
             self.residents,
             all_topics,
@@ -116,13 +116,13 @@ impl<S: Source> Reader<'_, S> {
                 "marking a repair as incomplete, because too many topics have lost messages"
             );
             chunk.evicted_to = chunk.to;
-            swept = Vec::new();
+            compacted = Vec::new();
         } else if listed_to < end {
             // The other topics follow in later chunks.
             chunk.to = chunk.to.min(listed_to);
-            swept.retain(|(start, _)| *start <= chunk.to);
+            compacted.retain(|(start, _)| *start <= chunk.to);
         }
-        for (start, topic) in swept {
+        for (start, topic) in compacted {
             removed.entry(topic).and_modify(|to| *to = start.max(*to)).or_insert(start);
         }
         // A topic may have lost messages to retention while the scan ran.

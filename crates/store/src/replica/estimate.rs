@@ -90,8 +90,8 @@ impl HeadScan {
         }
     }
 
-    /// The heads do not tell what age and sweeps have removed, so the amounts are scaled down if their sum
-    /// exceeds the size of the replica. Rounding up keeps a small amount from becoming none.
+    /// The heads do not tell what age and compactions have removed, so the amounts are scaled down if their
+    /// sum exceeds the size of the replica. Rounding up keeps a small amount from becoming none.
     fn result(&self, log: &StoredLog) -> Estimate {
         let counted: u64 = self.by_set.values().map(|amounts| amounts.bytes).sum();
         let in_tail: usize = log.header.tail.iter().map(|entry| entry.topic.len() + entry.body.len()).sum();

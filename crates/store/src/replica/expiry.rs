@@ -1,12 +1,12 @@
 //! [`Expiring`]: an estimate of how many bytes of a replica have outlived their time to live, which tells
-//! when a sweep will pay.
+//! when a compaction will pay.
 
 use super::block::Record;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// The records with a time to live that no sweep has found expired, grouped by the binary logarithm of that
-/// time.
+/// The records with a time to live that no compaction has found expired, grouped by the binary logarithm of
+/// that time.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Expiring(BTreeMap<u8, Group>);
 

@@ -16,9 +16,9 @@ pub struct Headroom {
 impl Headroom {
     /// Returns whether the disk is nearly full. That begins with less than `margin_bytes` of space, and ends
     /// with twice as much. `free_bytes` are those of the volume beyond its reserve, and `reusable_bytes`
-    /// those that sweeps have freed inside the file.
+    /// those that compactions have freed inside the file.
     pub fn update(&mut self, free_bytes: u64, reusable_bytes: u64, margin_bytes: u64, now: Time) -> bool {
-        // With a single threshold, a disk near it would change its state with each flush and each sweep.
+        // With a single threshold, a disk near it would change its state with each flush and each compaction.
         let needed_bytes = if self.short_at.is_some() { 2 * margin_bytes } else { margin_bytes };
         if free_bytes + reusable_bytes < needed_bytes {
             self.short_at = Some(now);

@@ -3,9 +3,9 @@
 //! A read hides them as soon as the shard that asks has switched. A topic that a child has taken over leaves
 //! no gap, because the subscriber gets its messages from there.
 //!
-//! A sweep drops them, but only once the replica's home shard has asked for that (G5). The store may learn of
-//! a switch from another shard first, and the readers on the home shard need the moved topics until it has
-//! switched too.
+//! A compaction drops them, but only once the replica's home shard has asked for that (G5). The store may
+//! learn of a switch from another shard first, and the readers on the home shard need the moved topics until
+//! it has switched too.
 //!
 //! A checkpoint drops their last values too, so a later purge in the child leaves no copy behind. A pending
 //! child does not count in the shares of users while its parent has the same messages in this store.
@@ -33,7 +33,7 @@ pub(super) struct MovedTopics {
     pub(super) version: u32,
     /// Their last record is not after this offset.
     end: Offset,
-    /// The last such version for which a sweep has dropped all of their records.
+    /// The last such version for which a compaction has dropped all of their records.
     pub(super) dropped_version: u32,
 }
 
@@ -79,7 +79,8 @@ impl StoredLog {
         }
     }
 
-    /// Gives the replica of a partition the newest classes that the store has, before each step of a sweep.
+    /// Gives the replica of a partition the newest classes that the store has, before each step of a
+    /// compaction.
     pub fn handle_classes(&mut self, partition: PartitionId, classes: &Arc<ClassSet>) {
         if self.header.moved.is_described_by(partition, classes) {
             self.residents = Residents::new(partition, classes);
@@ -92,15 +93,16 @@ impl StoredLog {
         self.bytes() > 0 && classes.has_lost_topics_since(partition, self.header.moved.dropped_version)
     }
 
-    /// The version of the classes whose moved topics a sweep would drop completely if it began now. `None` if
-    /// they are dropped already. A sweep only rewrites blocks in the file, so it has to wait for their flush.
+    /// The version of the classes whose moved topics a compaction would drop completely if it began now.
+    /// `None` if they are dropped already. A compaction only rewrites blocks in the file, so it has to wait
+    /// for their flush.
     pub(super) fn droppable_version(&self) -> Option<u32> {
         let MovedTopics { version, end, dropped_version } = self.header.moved;
         let is_ready = self.residents.version() >= version && self.flushed_to() >= end;
         (version != dropped_version && is_ready).then_some(version)
     }
 
-    /// A sweep drops a record whose topic a child has taken over. `head` is that of the topic.
+    /// A compaction drops a record whose topic a child has taken over. `head` is that of the topic.
     pub(super) fn drop_moved(&mut self, record: &Record<'_>, head: Option<&Head>) {
         let user = self.cell_key.cells(record.properties.user());
         self.header.bytes_by_user.subtract(user, record.share_bytes());

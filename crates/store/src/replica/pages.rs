@@ -1,15 +1,15 @@
 //! Pages from the disk: the same answers that `log/pages.rs` gives from memory.
 //!
 //! If only a few matching topics have messages after the cursor, their records are followed backwards from
-//! their heads, or from [waypoints](super::waypoints). If none has, no block is read. If they are many, or
+//! their heads, or from [seek points](super::seek_index). If none has, no block is read. If they are many, or
 //! have much of the partition, the blocks are scanned forwards from the cursor.
 //!
 //! A page also states its *losses*: up to where matching messages are gone, which the subscriber gets as a
-//! gap. A *replay* is the part of a subscription that was published before it began. Sweeps and writes go on
-//! during a read, so the order in which it looks at heads and blocks matters.
+//! gap. A *replay* is the part of a subscription that was published before it began. Compactions and writes
+//! go on during a read, so the order in which it looks at heads and blocks matters.
 //!
-//! The *head* of a topic has the offset of its last message and its log start offset. A *sweep* removes the
-//! records that are no longer retained. A *baseline* records what was retained when a replay began.
+//! The *head* of a topic has the offset of its last message and its log start offset. A *compaction* removes
+//! the records that are no longer retained. A *baseline* records what was retained when a replay began.
 
 use super::archive::{read_head, with_heads};
 use super::block::{Block, Record};
@@ -31,7 +31,7 @@ use tracing::debug;
 /// A filter is read by following the records of each topic if at most this many have messages for it.
 const FOLLOWED_TOPICS_MAX: usize = RANKED_MAX - 1;
 
-/// The most topics with swept messages that a page compares with what a group has done. With more, all of
+/// The most topics with compacted messages that a page compares with what a group has done. With more, all of
 /// those messages count as lost.
 const SHORTENED_MAX: usize = 4096;
 
@@ -129,13 +129,13 @@ impl<'a> LossCounter<'a> {
     /// A topic does not retain its messages up to an offset. They were removed at `removed_ms` or before.
     fn add(&mut self, head: &Head, to: Offset, removed_ms: u64) {
         // In a replay, only what was removed after its start is a loss. That is possible if the topic has got
-        // a message since, if a sweep has removed something since, or if a trim has passed the offset.
+        // a message since, if a compaction has removed something since, or if a trim has passed the offset.
         let has_changed = |start: &ReplayStart| {
             let is_trimmed = to > head.start && self.rule.may_have_removed_since(&start.rule, to);
             head.last > start.end || removed_ms >= start.time_ms || is_trimmed
         };
         let mut losses = Losses::known(to, !self.rule.is_empty(head));
-        // These messages are already swept, and the head knows which of them had expired.
+        // These messages are already compacted, and the head knows which of them had expired.
         if to <= head.start {
             losses.overflow_to = to.min(head.overflow_to());
         } else if head.run.first <= head.start && to <= self.rule.spent_to() {
@@ -156,7 +156,7 @@ impl<'a> LossCounter<'a> {
     fn add_record(&mut self, head: &Head, record: &Record<'_>) {
         self.gone = self.gone.including(Losses::known(record.offset, !self.rule.is_empty(head)));
         if self.replay.as_ref().is_none_or(|start| start.may_have_retained(head, record)) {
-            // No sweep has removed the record yet, so the time of its removal is after any start.
+            // No compaction has removed the record yet, so the time of its removal is after any start.
             let removed_ms = u64::MAX;
             self.add(head, record.offset, removed_ms);
         }
@@ -202,7 +202,7 @@ impl<S: Source> Reader<'_, S> {
                 // The replay begins now. Later requests bring this baseline back, possibly to another
                 // replica.
                 let Trim { aged_to, burst_to, .. } = self.rule.trims.present;
-                *baseline = Some(Baseline::Disk { time_ms: self.horizon_ms, aged_to, burst_to });
+                *baseline = Some(Baseline::Disk { time_ms: self.retention_clock_ms, aged_to, burst_to });
                 counter.aged_before_replay = aged_to;
                 is_first_page = true;
             }
@@ -217,7 +217,7 @@ impl<S: Source> Reader<'_, S> {
         let mut page = self.read_messages(request, page, &mut counter)?;
         // This comes after the heads were read, so that it covers those that were evicted meanwhile.
         let (evicted_to, removed_ms) =
-            self.source.with_log(|log| (log.header.evicted_to, log.header.sweeps.removed_ms()))?;
+            self.source.with_log(|log| (log.header.evicted_to, log.header.compactions.removed_ms()))?;
         // Topics without a head may have had matching messages up to `evicted_to`. That is no loss for a
         // replay if nothing was removed since it began.
         if !is_first_page && counter.replay.as_ref().is_none_or(|start| start.time_ms <= removed_ms) {
@@ -349,7 +349,7 @@ impl<S: Source> Reader<'_, S> {
     }
 
     /// Finds the retained messages in a range, or in a first part of it, by following each matching topic. It
-    /// counts their losses, and leaves waypoints for the next pages.
+    /// counts their losses, and leaves seek points for the next pages.
     fn follow_topics(
         &mut self,
         request: &PageRequest,
@@ -368,25 +368,26 @@ impl<S: Source> Reader<'_, S> {
                 counter.add_uncertain(head.last);
                 continue;
             }
-            let waypoint = self.source.with_log(|log| log.waypoints.next(&topic, after))?;
-            let mut walk = self.follow_topic(&topic, &head, after, waypoint.unwrap_or(head.last))?;
-            if waypoint.is_some() && walk.records.is_empty() {
-                // The waypoint is not retained any more, and only the head leads to the end of what is lost.
+            let seek_point = self.source.with_log(|log| log.seek_index.next(&topic, after))?;
+            let mut walk = self.follow_topic(&topic, &head, after, seek_point.unwrap_or(head.last))?;
+            if seek_point.is_some() && walk.records.is_empty() {
+                // The seek point is not retained any more, and only the head leads to the end of what is
+                // lost.
                 walk = self.follow_topic(&topic, &head, after, head.last)?;
             }
-            // An abandoned walk leaves waypoints too, so that the next one gets further back.
+            // An abandoned walk leaves seek points too, so that the next one gets further back.
             let page_bytes = self.page_bytes_max();
-            self.source.with_log(|log| log.waypoints.record(&topic, &walk.records, page_bytes))?;
+            self.source.with_log(|log| log.seek_index.record(&topic, &walk.records, page_bytes))?;
             match walk.end {
                 ChainEnd::Done => {}
                 ChainEnd::Removed(to) if request.has_done(&topic, to) => {}
                 ChainEnd::Removed(to) => {
-                    let removed_ms = self.source.with_log(|log| log.header.sweeps.removed_ms())?;
+                    let removed_ms = self.source.with_log(|log| log.header.compactions.removed_ms())?;
                     counter.add(&head, to, removed_ms);
                 }
                 ChainEnd::Abandoned => return Ok(Followed::NeedsScan),
             }
-            // The walk began at a waypoint and has not seen the later messages of this topic, so the page
+            // The walk began at a seek point and has not seen the later messages of this topic, so the page
             // must end there for all topics.
             if walk.from < head.last {
                 to = to.min(walk.from);
@@ -504,7 +505,7 @@ impl<S: Source> Reader<'_, S> {
                     counter.add_uncertain(offset);
                     counter.damaged_to = offset;
                 }
-                // A sweep has just removed the record, or its topic has begun anew in another partition.
+                // A compaction has just removed the record, or its topic has begun anew in another partition.
                 Some(_) | None => {
                     debug!(
                         partition = %self.read.partition,
@@ -571,16 +572,16 @@ impl<S: Source> Reader<'_, S> {
                         bytes += entry.bytes();
                         page.messages.push((record.offset, entry));
                     }
-                    // The record is no longer retained, and only waits for a sweep.
+                    // The record is no longer retained, and only waits for a compaction.
                     Scanned::Record(record, head) => counter.add_record(head, &record),
                 }
                 Continue(())
             },
         )?;
-        // This comes after the scan, so that it covers what a sweep has removed meanwhile.
-        if self.source.with_log(|log| log.header.sweeps.removed_to())? > after {
+        // This comes after the scan, so that it covers what a compaction has removed meanwhile.
+        if self.source.with_log(|log| log.header.compactions.removed_to())? > after {
             let heads = self.shortened_heads(request)?;
-            let removed_ms = self.source.with_log(|log| log.header.sweeps.removed_ms())?;
+            let removed_ms = self.source.with_log(|log| log.header.compactions.removed_ms())?;
             for (_, head) in heads {
                 counter.add(&head, head.start, removed_ms);
             }
@@ -588,7 +589,7 @@ impl<S: Source> Reader<'_, S> {
         Ok(page)
     }
 
-    /// The heads of the topics that decide up to where a request has lost messages by sweeps.
+    /// The heads of the topics that decide up to where a request has lost messages by compactions.
     fn shortened_heads(&mut self, request: &PageRequest) -> Result<Vec<(SmolStr, Head)>, S::Error> {
         let name = &request.name;
         let after = request.after.offset;
@@ -661,7 +662,7 @@ impl<S: Source> Reader<'_, S> {
             return Ok(Followed::NeedsScan);
         }
         let mut offsets = Vec::new();
-        let wall_ms = self.horizon_ms;
+        let wall_ms = self.retention_clock_ms;
         for (topic, head) in heads {
             // All of the last messages may be from this topic, so each one contributes up to `count`.
             let enough = offsets.len() + count as usize;
@@ -699,7 +700,7 @@ impl<S: Source> Reader<'_, S> {
             let rule = self.rule;
             let records = self.select(&block, block.from, to, &mut bytes, |topic| name.selects(topic))?;
             let counts = |(record, head): &&(Record<'_>, Head)| {
-                rule.retains(head, record) && !record.has_expired(self.horizon_ms)
+                rule.retains(head, record) && !record.has_expired(self.retention_clock_ms)
             };
             for (record, _) in records.iter().rev().filter(counts).take(count as usize) {
                 count -= 1;

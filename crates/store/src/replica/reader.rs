@@ -65,18 +65,19 @@ pub trait Source {
     fn with_log<T>(&mut self, work: impl FnOnce(&mut StoredLog) -> T) -> Result<T, Self::Error>;
 }
 
-/// Answers a read of a shard. `horizon_ms` is the present time, as far as the store believes its wall clock.
+/// Answers a read of a shard. `retention_clock_ms` is the present time, as far as the store believes its wall
+/// clock.
 ///
 /// # Errors
 /// Those of the source.
-pub fn read<S: Source>(source: &mut S, read: &Read, horizon_ms: u64) -> Result<ReadResult, S::Error> {
+pub fn read<S: Source>(source: &mut S, read: &Read, retention_clock_ms: u64) -> Result<ReadResult, S::Error> {
     let residents = &Residents::new(read.partition, &read.context.classes);
     loop {
         // The rule decides which records are still retained, by the limits that the log has committed.
         let (commit, rule, incomplete) =
             source.with_log(|log| (log.header.commit, log.rule(), log.header.incomplete.clone()))?;
         let mut reader =
-            Reader { source, read, end: commit.min(read.end), rule: &rule, residents, horizon_ms };
+            Reader { source, read, end: commit.min(read.end), rule: &rule, residents, retention_clock_ms };
         let result = match &read.kind {
             ReadKind::Page(request) => ReadResult::Page(Box::new(reader.page(request)?)),
             ReadKind::Snapshot(from) | ReadKind::Repair(from) | ReadKind::Backup(from) => {
@@ -111,7 +112,7 @@ pub(super) struct Reader<'a, S> {
     /// The topics of the partition, by the classes of the shard that has asked.
     pub(super) residents: &'a Residents,
     /// See [`read`].
-    pub(super) horizon_ms: u64,
+    pub(super) retention_clock_ms: u64,
 }
 
 /// What a scan meets.
@@ -189,8 +190,8 @@ impl<S: Source> Reader<'_, S> {
                 offsets_of_blocks += block.to.0 - block.from.0;
             }
             match block.record(offset).filter(|record| record.topic == topic) {
-                // The record was lost to damage, or has just been swept, or a repair has not yet found the
-                // true predecessor. Earlier ones may still be retained, and only a scan finds them.
+                // The record was lost to damage, or has just been compacted, or a repair has not yet found
+                // the true predecessor. Earlier ones may still be retained, and only a scan finds them.
                 None => return Ok(ChainEnd::Abandoned),
                 Some(record) if self.rule.retains(head, &record) => {
                     if visit(&record).is_break() {
@@ -199,7 +200,7 @@ impl<S: Source> Reader<'_, S> {
                     sampled_bytes += record.bytes();
                     offset = record.prev;
                 }
-                // The record only waits for a sweep.
+                // The record only waits for a compaction.
                 Some(_) => return Ok(ChainEnd::Removed(offset)),
             }
         }

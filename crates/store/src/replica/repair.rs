@@ -2,8 +2,8 @@
 //!
 //! Retention needs the [`Totals`] of each record. Those are not the same on all replicas, because each counts
 //! only the messages that it has stored. So they are derived from the neighbours that the records have here.
-//! If a neighbour is damaged too, a sweep derives them after all repairs. The predecessor of a record may
-//! differ between replicas as well, and is corrected at the same time.
+//! If a neighbour is damaged too, a compaction derives them after all repairs. The predecessor of a record
+//! may differ between replicas as well, and is corrected at the same time.
 //!
 //! The totals of a record count the messages and bytes of its topic up to it. The *head* of a topic names its
 //! last record, and has its present totals. A *run* is a message without QoS 0, together with those with QoS
@@ -17,9 +17,9 @@
 
 use super::archive::{load_heads, read_head};
 use super::block::{Block, Record, Run, Totals};
+use super::compaction::Rewrite;
 use super::reader::Source;
 use super::summary::Head;
-use super::sweep::Rewrite;
 use multibeam_model::replica_message::{Retained, SnapshotChunk};
 use multibeam_wire::Offset;
 use std::collections::{BTreeMap, BTreeSet};
@@ -62,7 +62,7 @@ pub fn repair<S: Source>(source: &mut S, chunk: &SnapshotChunk, wall_ms: u64) ->
     let obstacles = Neighbours::new(source).derive_totals(&mut records)?;
     // A repair can't wait for a damaged neighbour, because blocks are repaired one at a time.
     if obstacles.iter().any(Obstacle::is_temporary) {
-        source.with_log(|log| log.request_sweep_of(chunk.from, chunk.to))?;
+        source.with_log(|log| log.request_compaction_of(chunk.from, chunk.to))?;
     }
 
     let mut block = Block::at(chunk.from);
@@ -101,7 +101,7 @@ enum Obstacle<E> {
     Unreadable(E),
     /// The record before them is waiting for its own totals.
     PredecessorLacksTotals,
-    /// The search for the record before them has used its budget, and a later sweep continues it.
+    /// The search for the record before them has used its budget, and a later compaction continues it.
     PredecessorNotFound,
     /// The chain of their topic is broken, or its later records are in too many blocks.
     Permanent,

@@ -6,8 +6,8 @@
 //! that shortens its topics keeps a message with QoS 0 only during its burst, or for the sake of its run.
 //! Afterwards it is *spent*.
 //!
-//! The rule depends only on the committed log. Reads apply it, so it does not matter when a sweep removes the
-//! other records.
+//! The rule depends only on the committed log. Reads apply it, so it does not matter when a compaction
+//! removes the other records.
 //!
 //! Replicas may differ in one case: messages with QoS 0 whose run began with a message that was freed early,
 //! because it had expired or was the marker of a purge. A replica that has since copied or repaired the
@@ -61,11 +61,11 @@ impl Rule {
     }
 
     /// Whether the age and all limits allow a message. The log start offset does not matter here, because
-    /// sweeps raise it at other times on each replica.
+    /// compactions raise it at other times on each replica.
     fn allows(&self, head: &Head, message: Candidate) -> bool {
         let allows = |trim: &Trim| message.is_kept(trim.limits, head.totals, trim.burst_to);
         // What former limits had displaced when they were replaced stays removed. Otherwise raising the
-        // limits would bring messages back on the replicas that have not swept them yet.
+        // limits would bring messages back on the replicas that have not compacted them yet.
         let has_allowed = |former: &FormerLimits| {
             let totals =
                 head.totals_before(former.replaced_at).filter(|_| message.offset < former.replaced_at);

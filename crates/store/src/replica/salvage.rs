@@ -64,14 +64,14 @@ impl SalvagedLog {
         summary.header.early_trim = None;
         if !std::mem::take(&mut summary.directory).is_empty() {
             // A lost head block may have had the only trace of removed messages.
-            summary.header.evicted_to = summary.header.evicted_to.max(summary.header.sweeps.removed.0);
+            summary.header.evicted_to = summary.header.evicted_to.max(summary.header.compactions.removed.0);
         }
         Self { lacks_summaries: true, ..Self::new(summary, cell_key) }
     }
 
     fn new(mut summary: Summary, cell_key: CellKey) -> Self {
         // These are counted again while copying, because some blocks and heads may be lost.
-        summary.header.sweeps.bytes = 0;
+        summary.header.compactions.bytes = 0;
         summary.header.bytes_by_user = UserAmounts::default();
         summary.header.topics = 0;
         Self { summary, cell_key, lacks_summaries: false, messages: 0, recent_topics: BTreeSet::new() }
@@ -109,8 +109,8 @@ impl SalvagedLog {
     /// heads, the last values and the times of the replica.
     pub fn copy(&mut self, block: &Block, after: Offset) -> Block {
         if self.lacks_summaries {
-            // At an offset without a record, a sweep may have removed a message. Only a lost summary would
-            // say of which topic.
+            // At an offset without a record, a compaction may have removed a message. Only a lost summary
+            // would say of which topic.
             let evicted_to = &mut self.summary.header.evicted_to;
             *evicted_to = last_offset_without_record(block).unwrap_or_default().max(*evicted_to);
             if block.is_incomplete {
@@ -125,7 +125,7 @@ impl SalvagedLog {
             }
             let is_kept = match self.summary.heads.get(record.topic).and_then(Option::as_ref) {
                 Some(head) => record.offset > head.start,
-                // If its head may be archived, a later sweep decides.
+                // If its head may be archived, a later compaction decides.
                 None => !self.summary.directory.is_empty(),
             };
             if is_kept {
@@ -137,7 +137,7 @@ impl SalvagedLog {
         }
         copy.to = block.to;
         copy.is_incomplete = block.is_incomplete;
-        self.summary.header.sweeps.bytes += copy.bytes() as u64;
+        self.summary.header.compactions.bytes += copy.bytes() as u64;
         copy
     }
 
@@ -152,7 +152,7 @@ impl SalvagedLog {
     }
 
     /// Brings the times of the oldest and the last message up to date with a record. A start at a time skips
-    /// all messages if the last one seems older, and the oldest one decides when a sweep is due.
+    /// all messages if the last one seems older, and the oldest one decides when a compaction is due.
     fn restore_times(&mut self, record: &Record<'_>) {
         let header = &mut self.summary.header;
         // A summary that could be read already includes this record.
@@ -160,7 +160,7 @@ impl SalvagedLog {
             return;
         }
         header.time_ms = record.time_ms;
-        let oldest_ms = header.sweeps.oldest_ms.get_or_insert(record.time_ms);
+        let oldest_ms = header.compactions.oldest_ms.get_or_insert(record.time_ms);
         *oldest_ms = record.time_ms.min(*oldest_ms);
     }
 

@@ -1,9 +1,10 @@
 //! Decides how a filling disk shortens the largest topics (F2, F3).
 //!
 //! ```text
-//!  the store is crowded ─► sweeps measure the largest topics ─► lower limits are due ─► the leader's trim
+//!  the store is crowded ─► compactions measure the largest topics ─► lower limits are due ─► the leader's
+//! trim
 //!           ▲                                                                                  │
-//!           └───────────────────────── a sweep frees the space ◄───────────────────────────────┘
+//!           └───────────────────────── a compaction frees the space ◄───────────────────────────────┘
 //! ```
 //!
 //! Each step takes a quarter off the largest topics of the whole store. Once no topic has more bytes than its
@@ -71,14 +72,14 @@ fn scale(value: u64, numerator: u64, denominator: u64) -> u64 {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Fill {
     pub used_bytes: u64,
-    /// The part of that which sweeps will free without lower limits.
+    /// The part of that which compactions will free without lower limits.
     pub passing_bytes: u64,
     /// The file and the free space, less the reserve.
     pub capacity_bytes: u64,
 }
 
 impl Fill {
-    /// Whether the messages take half of what they could have. Sweeps need the other half.
+    /// Whether the messages take half of what they could have. Compactions need the other half.
     #[must_use]
     pub const fn is_crowded(self) -> bool {
         self.used_bytes > self.capacity_bytes / 2
@@ -107,11 +108,11 @@ impl Fill {
     }
 }
 
-/// What complete sweeps have found out about the topics of a replica.
+/// What complete compactions have found out about the topics of a replica.
 #[derive(Debug, Default)]
 pub(super) struct Gauge {
     is_crowded: bool,
-    /// A step waits for a complete sweep of this replica.
+    /// A step waits for a complete compaction of this replica.
     pub(super) is_measure_due: bool,
     running: Option<Measure>,
     last: Option<Measure>,
@@ -125,12 +126,12 @@ struct Measure {
     /// The size of the largest topic that has more than its floor, or 0.
     largest_bytes: u64,
     keeps_few: bool,
-    /// The size of the replica after the sweep.
+    /// The size of the replica after the compaction.
     log_bytes: u64,
 }
 
 impl Gauge {
-    /// A complete sweep pays once it frees this part of a replica.
+    /// A complete compaction pays once it frees this part of a replica.
     pub(super) const fn worthwhile_part(&self) -> u32 {
         if self.is_crowded { 8 } else { 2 }
     }
@@ -140,7 +141,7 @@ impl Gauge {
         self.running = Some(Measure { limits, largest_bytes: 0, keeps_few: false, log_bytes: 0 });
     }
 
-    /// Counts a record that the sweep has left.
+    /// Counts a record that the compaction has left.
     pub(super) fn measure(&mut self, rule: &Rule, head: &Head, record: &Record<'_>) {
         let Some(measure) = self.running.as_mut().filter(|it| it.limits.floor != Floor::Limits) else {
             return;
@@ -153,7 +154,7 @@ impl Gauge {
         measure.keeps_few |= is_at_limit && later + 1 < FLOOR_MESSAGES.into() && record.run.is_none();
     }
 
-    /// Ends a sweep of any kind, which has left so many bytes.
+    /// Ends a compaction of any kind, which has left so many bytes.
     pub(super) fn end_measure(&mut self, log_bytes: u64) {
         if let Some(measure) = self.running.take() {
             self.is_measure_due = false;
@@ -174,14 +175,15 @@ fn with_bytes(limits: Limits, bytes: u64) -> Limits {
 }
 
 impl StoredLog {
-    /// An estimate of its bytes that the next sweeps will free.
+    /// An estimate of its bytes that the next compactions will free.
     #[must_use]
     pub fn passing_bytes(&self) -> u64 {
-        let sweeps = &self.header.sweeps;
-        (sweeps.displaced_bytes + sweeps.surplus_bytes).min(sweeps.bytes)
+        let compactions = &self.header.compactions;
+        (compactions.displaced_bytes + compactions.surplus_bytes).min(compactions.bytes)
     }
 
-    /// The size of its largest topic that has more than its floor. `None` if a sweep has to measure that.
+    /// The size of its largest topic that has more than its floor. `None` if a compaction has to measure
+    /// that.
     fn largest_topic_bytes(&self) -> Option<u64> {
         let is_current = |last: &Measure| {
             last.limits == self.limits() && self.bytes() <= last.log_bytes + last.log_bytes / 4
@@ -195,7 +197,7 @@ impl StoredLog {
 
     /// The age of its oldest record.
     fn age_ms(&self, now_ms: u64) -> u64 {
-        self.header.sweeps.oldest_ms.map_or(0, |oldest_ms| now_ms.saturating_sub(oldest_ms))
+        self.header.compactions.oldest_ms.map_or(0, |oldest_ms| now_ms.saturating_sub(oldest_ms))
     }
 }
 
@@ -206,8 +208,8 @@ enum Step {
     Age(Duration),
 }
 
-/// Works out the limits that are due for the replicas of a store, and asks for the sweeps that this needs.
-/// `fill` is `None` if no sweep can free anything now, so that all limits stay.
+/// Works out the limits that are due for the replicas of a store, and asks for the compactions that this
+/// needs. `fill` is `None` if no compaction can free anything now, so that all limits stay.
 pub fn plan_shortening<'a>(
     logs: impl Iterator<Item = (PartitionId, &'a mut StoredLog)>,
     fill: Option<Fill>,
@@ -255,7 +257,7 @@ pub fn plan_shortening<'a>(
     logs.into_iter().filter_map(shortening_of).collect()
 }
 
-/// The next step for replicas whose limits can be lowered. `None` while it waits for a sweep.
+/// The next step for replicas whose limits can be lowered. `None` while it waits for a compaction.
 fn next_step(logs: &mut [&mut StoredLog], quarters: u64, now_ms: u64) -> Option<Step> {
     let largest = logs.iter().filter_map(|log| log.largest_topic_bytes()).max().unwrap_or(0);
     let mut waits = false;

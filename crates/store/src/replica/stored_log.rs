@@ -5,7 +5,7 @@
 //! the file, together with a *summary* of what else has changed.
 //!
 //! Idle heads are *archived* in the file. A *trim* is an entry that says which old messages are no longer
-//! retained, and a *sweep* removes those from the blocks. The *totals* of a topic count its messages and
+//! retained, and a *compaction* removes those from the blocks. The *totals* of a topic count its messages and
 //! bytes so far.
 //!
 //! The store keeps the index entries, and not the shard, because reads, compactions and the encoding of
@@ -14,12 +14,12 @@
 
 use super::archive::{Archive, HeadBlock, HeadBlockId};
 use super::block::{Block, Blocks, Record, Run};
+use super::compaction::Compaction;
 use super::matches::Matches;
 use super::moved::Residents;
+use super::seek_index::SeekIndex;
 use super::shortening::Gauge;
 use super::summary::{Head, ReplicaState, Summary};
-use super::sweep::Sweep;
-use super::waypoints::Waypoints;
 use multibeam_model::entry::Entry;
 use multibeam_model::mutations::{self, Mutation};
 use multibeam_model::replica_message::{EntryId, SnapshotChunk, StoredNumber};
@@ -54,13 +54,13 @@ pub struct StoredLog {
     pub(super) unflushed: Blocks,
     /// What has changed since the last flush began. Its header is filled in by the next one.
     changes: Option<Summary>,
-    pub(super) sweep: Option<Sweep>,
+    pub(super) compaction: Option<Compaction>,
     pub(super) gauge: Gauge,
     /// See [`super::deferral`].
     pub(super) reserved_to: Option<Offset>,
-    /// Tells sweeps which topics to drop, see [`StoredLog::handle_classes`].
+    /// Tells compactions which topics to drop, see [`StoredLog::handle_classes`].
     pub(super) residents: Residents,
-    pub(super) waypoints: Waypoints,
+    pub(super) seek_index: SeekIndex,
     pub(super) matches: Matches,
 }
 
@@ -95,10 +95,10 @@ impl StoredLog {
             unflushed: Blocks::new(Offset(0), block_bytes),
             changes: Some(Summary::default()),
             residents: Residents::default(),
-            sweep: None,
+            compaction: None,
             gauge: Gauge::default(),
             reserved_to: None,
-            waypoints: Waypoints::default(),
+            seek_index: SeekIndex::default(),
             matches: Matches::default(),
         }
     }
@@ -120,10 +120,10 @@ impl StoredLog {
             cell_key,
             changes: None,
             residents: Residents::default(),
-            sweep: None,
+            compaction: None,
             gauge: Gauge::default(),
             reserved_to: None,
-            waypoints: Waypoints::default(),
+            seek_index: SeekIndex::default(),
             matches: Matches::default(),
         }
     }
@@ -142,7 +142,7 @@ impl StoredLog {
     /// The size of its records in bytes.
     #[must_use]
     pub const fn bytes(&self) -> u64 {
-        self.header.sweeps.bytes
+        self.header.compactions.bytes
     }
 
     #[must_use]
@@ -275,7 +275,7 @@ impl StoredLog {
                 assert!(kept <= self.header.tail.len() as u64, "the tail would have a hole");
                 self.header.tail.truncate(kept as usize);
                 self.header.tail.extend(entries.iter().cloned());
-                // An OPEN that changes nothing may only mark the log as proven (D18).
+                // An OPEN that changes nothing may only mark the log as validated (D18).
                 self.header.is_copying &= self.header.tail_epoch == *epoch && entries.is_empty();
                 self.header.tail_epoch = *epoch;
                 self.header.is_rebuilt = false;
@@ -421,9 +421,10 @@ impl StoredLog {
         head.save_totals(&self.header.trims, offset);
         // The record still points to a lost predecessor, so that its readers meet the incomplete block.
         head.last = head.last.max(prev);
-        // A purge removes all earlier messages of its topic, and makes the sweep that erases them due sooner.
+        // A purge removes all earlier messages of its topic, and makes the compaction that erases them due
+        // sooner.
         if entry.is_purge() && !head.is_empty() {
-            self.header.sweeps.purged_to = self.header.sweeps.purged_to.max(Some(head.last));
+            self.header.compactions.purged_to = self.header.compactions.purged_to.max(Some(head.last));
             head = self.remove_up_to(&entry.topic, head.last, entry.time_ms);
         }
         let record = Record::of(entry, offset, head.last).after(head.totals, head.run);
@@ -436,14 +437,14 @@ impl StoredLog {
         // copy passes the guess on.
         let stored = if guessed_prev.is_some() { Record::of(entry, offset, record.prev) } else { record };
         let bytes = self.unflushed.push(&stored) as u64;
-        let sweeps = &mut self.header.sweeps;
+        let compactions = &mut self.header.compactions;
         // Once a topic has reached its limits, each record displaces about as many bytes as it adds.
         let limits = self.header.trims.present.limits;
         let is_full = totals.exceed(limits.retention) || (limits.frees_spent() && record.run.is_some());
-        sweeps.bytes += bytes;
-        sweeps.displaced_bytes += if is_full { bytes } else { 0 };
-        sweeps.oldest_ms =
-            Some(sweeps.oldest_ms.map_or(entry.time_ms, |oldest_ms| oldest_ms.min(entry.time_ms)));
+        compactions.bytes += bytes;
+        compactions.displaced_bytes += if is_full { bytes } else { 0 };
+        compactions.oldest_ms =
+            Some(compactions.oldest_ms.map_or(entry.time_ms, |oldest_ms| oldest_ms.min(entry.time_ms)));
         self.header.time_ms = entry.time_ms;
         let creator = if head.totals.messages == 0 { user } else { head.creator };
         self.set_head(
@@ -510,7 +511,7 @@ impl StoredLog {
 
     /// Raises the log start offset of a topic to `to`, as of the time `wall_ms`, unless it is that high
     /// already. `removal` is the reason that subscribers get for the gap. Returns the head, which must not be
-    /// archived, and is created if the topic has none. The records stay until a sweep removes them.
+    /// archived, and is created if the topic has none. The records stay until a compaction removes them.
     pub(super) fn raise_start(&mut self, topic: &str, to: Offset, wall_ms: u64, removal: Removal) -> Head {
         let (name, mut head) = match self.heads.get_key_value(topic) {
             Some((name, head)) => (name.clone(), head.clone()),
@@ -536,7 +537,7 @@ impl StoredLog {
             if to > last {
                 head.run = Run::default();
             }
-            self.header.sweeps.record_removal(to, wall_ms);
+            self.header.compactions.record_removal(to, wall_ms);
             self.set_head(name, head.clone());
         }
         head

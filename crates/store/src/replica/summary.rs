@@ -115,7 +115,7 @@ pub(super) struct ReplicaState {
     /// The leader's last trim while the disk is too full to catch up. Its limits apply in addition, until the
     /// log goes on.
     pub(super) early_trim: Option<Trim>,
-    pub(super) sweeps: Sweeps,
+    pub(super) compactions: Compactions,
     pub(super) moved: MovedTopics,
     pub(super) expiring: Expiring,
     /// The size of the records and heads of each user.
@@ -132,16 +132,16 @@ impl ReplicaState {
     }
 }
 
-/// What sweeps have done, and what decides when the next one is due.
+/// What compactions have done, and what decides when the next one is due.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
-pub(super) struct Sweeps {
+pub(super) struct Compactions {
     /// The size of all records.
     pub(super) bytes: u64,
     /// An estimate of how much of that newer messages have displaced.
     pub(super) displaced_bytes: u64,
-    /// What the last complete sweep has left only because it was young.
+    /// What the last complete compaction has left only because it was young.
     pub(super) surplus_bytes: u64,
-    /// The last purged record that no sweep has begun to remove.
+    /// The last purged record that no compaction has begun to remove.
     pub(super) purged_to: Option<Offset>,
     /// The time of the oldest record, if there is one.
     pub(super) oldest_ms: Option<u64>,
@@ -149,18 +149,18 @@ pub(super) struct Sweeps {
     pub(super) aged: (Offset, u64),
     /// The highest log start offset of all topics, and when one of them was last raised.
     pub(super) removed: (Offset, u64),
-    /// Sweeps have removed the messages that are too old up to here.
+    /// Compactions have removed the messages that are too old up to here.
     pub(super) aged_to: Offset,
-    /// When the last sweep of all blocks began, and the limits that it applied.
+    /// When the last compaction of all blocks began, and the limits that it applied.
     pub(super) complete: Option<(u64, Limits)>,
     /// The bursts had ended up to here when it began.
     pub(super) burst_to: Offset,
-    /// That sweep has not ended, so it begins again after a restart. A repair that needs a complete sweep
-    /// sets this too.
+    /// That compaction has not ended, so it begins again after a restart. A repair that needs a complete
+    /// compaction sets this too.
     pub(super) is_unfinished: bool,
 }
 
-impl Sweeps {
+impl Compactions {
     /// The highest log start offset of all topics.
     pub(super) const fn removed_to(&self) -> Offset {
         let (to, _) = self.removed;

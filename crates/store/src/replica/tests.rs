@@ -14,8 +14,8 @@ mod repairs;
 mod trims;
 
 use super::{
-    Block, FetchedHeads, HeadBlock, HeadBlockId, MissingHeads, Rewrite, Source, StoredLog, Summary,
-    SweepLimits, archive_heads, matches, read, sweep,
+    Block, CompactionLimits, FetchedHeads, HeadBlock, HeadBlockId, MissingHeads, Rewrite, Source, StoredLog,
+    Summary, archive_heads, compact, matches, read,
 };
 use multibeam_broker::config::ShardConfig;
 use multibeam_broker::log::Logs;
@@ -78,7 +78,7 @@ enum Event {
         ticks: u64,
     },
     Flush,
-    Sweep,
+    Compaction,
     /// The replica on disk moves some heads to its file.
     Archive,
     /// Both replicas forget the topics that have no messages.
@@ -198,10 +198,10 @@ impl Disk {
         }
     }
 
-    /// Advances the hand by some steps. It deletes the empty heads that are old at `horizon_ms`.
-    fn archive(&mut self, steps: usize, retention: Retention, horizon_ms: u64) {
+    /// Advances the hand by some steps. It deletes the empty heads that are old at `retention_clock_ms`.
+    fn archive(&mut self, steps: usize, retention: Retention, retention_clock_ms: u64) {
         for _ in 0..steps {
-            let Ok(_) = archive_heads(self, retention, horizon_ms, self.block_bytes);
+            let Ok(_) = archive_heads(self, retention, retention_clock_ms, self.block_bytes);
         }
     }
 
@@ -214,9 +214,9 @@ impl Disk {
         self.summary.merge(flush.summary);
     }
 
-    /// With these, a complete sweep is always due, and takes one step.
-    const fn sweep_limits(&self) -> SweepLimits {
-        SweepLimits {
+    /// With these, a complete compaction is always due, and takes one step.
+    const fn compaction_limits(&self) -> CompactionLimits {
+        CompactionLimits {
             block_bytes: self.block_bytes,
             step_bytes: usize::MAX,
             displaced_bytes_min: 0,
@@ -225,12 +225,12 @@ impl Disk {
         }
     }
 
-    /// Sweeps all blocks that were flushed.
-    fn sweep(&mut self, wall_ms: u64) {
-        let limits = self.sweep_limits();
+    /// Compactions all blocks that were flushed.
+    fn compact(&mut self, wall_ms: u64) {
+        let limits = self.compaction_limits();
         let mut rewrite = Rewrite::default();
-        self.log.begin_sweep_if_due(wall_ms, &limits);
-        let Ok(()) = sweep(self, wall_ms, wall_ms, &limits, &mut rewrite);
+        self.log.begin_compaction_if_due(wall_ms, &limits);
+        let Ok(()) = compact(self, wall_ms, wall_ms, &limits, &mut rewrite);
         self.blocks.retain(|to, _| !rewrite.removed.contains(to));
         self.blocks.extend(rewrite.blocks.into_iter().map(|block| (block.to, block)));
     }
@@ -312,7 +312,7 @@ impl Replicas {
                     self.trim();
                 }
                 Event::Flush => self.disk.flush(),
-                Event::Sweep => self.disk.sweep(self.wall_ms()),
+                Event::Compaction => self.disk.compact(self.wall_ms()),
                 Event::Archive => self.disk.archive(2, self.retention, 0),
                 Event::EvictEmptyTopics => self.evict_empty_topics(),
                 Event::Restart => self.disk.restart(),
@@ -350,7 +350,7 @@ impl Replicas {
             }
         }
         self.disk.flush();
-        self.disk.sweep(self.wall_ms());
+        self.disk.compact(self.wall_ms());
         self.disk.archive(TOPICS, self.retention, u64::MAX);
         // The disk may free an expired message before memory does, and then has an empty topic that memory
         // has not.
@@ -621,7 +621,7 @@ fn any_event() -> impl Strategy<Value = Event> {
         2 => topic().prop_map(|topic| Event::Purge { topic }),
         6 => (1..8u64).prop_map(|ticks| Event::Wait { ticks }),
         3 => Just(Event::Flush),
-        2 => Just(Event::Sweep),
+        2 => Just(Event::Compaction),
         1 => Just(Event::EvictEmptyTopics),
         8 => Just(Event::Archive),
         1 => Just(Event::Restart),
@@ -712,7 +712,7 @@ fn replay_since_a_time_reports_a_gap_for_an_evicted_topic() {
     case.run().unwrap();
 }
 
-/// The counts lead to following each topic, and to a scan with more swept topics than a ranking has.
+/// The counts lead to following each topic, and to a scan with more compacted topics than a ranking has.
 #[test]
 fn evicted_messages_that_a_group_has_done_are_no_loss() {
     for count in [3, 40] {
@@ -721,7 +721,7 @@ fn evicted_messages_that_a_group_has_done_are_no_loss() {
         for topic in (0..count).chain(0..count) {
             replicas.publish(topic, Properties::default(), vec![0; 500]);
         }
-        replicas.apply(&[Event::Flush, Event::Sweep]);
+        replicas.apply(&[Event::Flush, Event::Compaction]);
         let mut request = PageRequest::new(name_of(">"), position(Offset(0)), None);
         replicas.memory.open_home(&request.name, ShardId(0), position(replicas.end()));
         for (done_to, lost_to) in [(count - 1, count), (count, 0)] {
@@ -779,7 +779,7 @@ fn filter_with_many_topics_is_read_in_linear_time() {
     let mut replicas = Replicas::new(retention, 4_000);
     (0..2 * COUNT)
         .for_each(|number| replicas.publish(FEW_TOPICS + number / 2, Properties::default(), vec![0; 100]));
-    replicas.apply(&[Event::Flush, Event::Sweep, Event::Archive, Event::Archive]);
+    replicas.apply(&[Event::Flush, Event::Compaction, Event::Archive, Event::Archive]);
     for replay in [None, Some(Replay::new(ReplayKind::Last, replicas.end()))] {
         replicas.disk.log.matches.visits = 0;
         let mut request = PageRequest::new(name_of("a.*"), position(Offset(0)), replay);
@@ -901,7 +901,7 @@ fn messages_at_qos_0_displace_only_each_other() {
             multibeam_wire::Headers::encode([(multibeam_model::entry::QOS_HEADER, level)], &mut headers);
             replicas.publish(0, Properties { headers, ..Properties::default() }, Vec::new());
         }
-        replicas.apply(&[Event::Flush, Event::Sweep]);
+        replicas.apply(&[Event::Flush, Event::Compaction]);
         let request = PageRequest::new(name_of("b.*"), position(Offset(0)), None);
         replicas.memory.open_home(&request.name, ShardId(0), position(replicas.end()));
         [Replicas::read_memory, Replicas::read_disk]
@@ -933,18 +933,18 @@ fn replica_without_summaries_knows_the_times_of_its_first_and_last_messages() {
     replicas.apply(&[Event::Flush]);
 
     let checkpoint = rebuild_from_blocks(&replicas);
-    assert_eq!(checkpoint.header.sweeps.oldest_ms, Some(replicas.published[0].time_ms));
+    assert_eq!(checkpoint.header.compactions.oldest_ms, Some(replicas.published[0].time_ms));
     assert_eq!(checkpoint.into_restored().committed.time_ms, replicas.published[2].time_ms);
 }
 
 #[test]
-fn replica_without_summaries_reports_a_gap_for_a_swept_message() {
+fn replica_without_summaries_reports_a_gap_for_a_compacted_message() {
     let retention = Retention { messages: 2, bytes: 1 << 20, age: None, burst: Duration::ZERO };
     let mut replicas = Replicas::new(retention, 4_000);
     for _ in 0..3 {
         replicas.publish(0, Properties::default(), Vec::new());
     }
-    replicas.apply(&[Event::Flush, Event::Sweep]);
+    replicas.apply(&[Event::Flush, Event::Compaction]);
 
     let mut checkpoint = rebuild_from_blocks(&replicas);
     replicas.disk.log = StoredLog::restore(&mut checkpoint, 4_000, CellKey(1));

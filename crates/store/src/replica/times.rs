@@ -33,9 +33,9 @@ impl<S: Source> Reader<'_, S> {
         after: Offset,
         to: Offset,
     ) -> Result<Offset, S::Error> {
-        // Records that were swept for their age can't be read any more, but the last of them gives a lower
-        // bound.
-        let (aged_to, aged_ms) = self.source.with_log(|log| log.header.sweeps.aged)?;
+        // Records that were compacted for their age can't be read any more, but the last of them gives a
+        // lower bound.
+        let (aged_to, aged_ms) = self.source.with_log(|log| log.header.compactions.aged)?;
         let mut low = if aged_ms < time_ms { aged_to.clamp(after, to) } else { after };
         let mut high = to;
         while low < high {
@@ -86,7 +86,7 @@ impl<S: Source> Reader<'_, S> {
             block = self.source.block(Offset(block.to.0 + 1))?;
         }
         let is_older = |record: &Record<'_>| record.time_ms < time_ms;
-        let latest_ms = self.horizon_ms.saturating_add(WRONG_LEAD_MS);
+        let latest_ms = self.retention_clock_ms.saturating_add(WRONG_LEAD_MS);
         let records = || block.records().filter(|record| record.offset <= end);
         Ok(Comparison {
             from,

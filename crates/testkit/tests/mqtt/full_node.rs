@@ -108,7 +108,7 @@ fn command_stays_while_one_large_backlog_takes_the_place_of_another() {
     }
     send_command(node);
     let mut backend = publisher(node, 0);
-    // Little time passes between the messages, so that they arrive in the middle of each census.
+    // Little time passes between the messages, so that they arrive in the middle of each backlog scan.
     let mut send = |node: &mut Node, kind: &str, count: usize| {
         for number in 0..count {
             let mut bytes = Vec::new();

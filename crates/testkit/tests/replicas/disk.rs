@@ -17,7 +17,7 @@ pub(crate) struct Disk {
     pub(crate) commit: usize,
     pub(crate) entries: Vec<Arc<Entry>>,
     /// Whether the present process has applied an OPEN.
-    pub(crate) is_proven: bool,
+    pub(crate) is_validated: bool,
     pub(crate) closed_by: Option<Incarnation>,
 }
 
@@ -42,7 +42,7 @@ impl Disk {
                 self.entries.truncate(after.0 as usize);
                 self.entries.extend(entries);
                 self.tail_epoch = epoch;
-                self.is_proven = true;
+                self.is_validated = true;
             }
             Change::Commit(to) => self.commit = to.0 as usize,
             Change::Snapshot(chunk) => {
@@ -56,7 +56,7 @@ impl Disk {
 
     /// Gives the log to a process that has just started.
     pub(crate) fn restore(&mut self, process: &mut Process, now: Time) {
-        self.is_proven = false;
+        self.is_validated = false;
         let restored = RestoredReplica {
             is_rebuilt: false,
             generation: self.generation,

@@ -206,7 +206,7 @@ fn restart_does_not_commit_the_stored_tail() {
 
 #[test]
 fn leader_whose_disk_went_back_hands_over() {
-    detects(Mutation::LeadsUnproven, || {
+    detects(Mutation::LeadsUnvalidated, || {
         let mut cluster = Cluster::new(&[A, B]);
         let earlier = cluster.disks[A].clone();
         cluster.acknowledge(1, &[B]);
@@ -298,7 +298,7 @@ fn only_follower_is_not_slow_because_its_syncs_take_long() {
         wait(&mut cluster);
     }
     assert_eq!(cluster.committed(), Offset(10));
-    assert!(!slow.has_news());
+    assert!(!slow.has_event());
 }
 
 #[test]

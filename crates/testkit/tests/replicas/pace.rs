@@ -145,7 +145,7 @@ fn replica_that_stutters_is_dropped_and_delays_no_commit() {
             group.is_in_sync(SLOW),
             group.changes,
             group.commit_ms_max < 10,
-            group.slow.poll_news().map(|(slow, _)| slow),
+            group.slow.poll_event().map(|(slow, _)| slow),
         )
     };
     assert_eq!(outcome(), (false, 1, true, Some(replica(SLOW))));
@@ -210,7 +210,7 @@ fn slow_replica_stays_if_too_few_would_be_left() {
         let mut group = Group::with(LOCAL, change);
         group.stutter(SLOW, 10);
         assert_eq!(group.changes, 0);
-        assert!(group.slow.has_news());
+        assert!(group.slow.has_event());
     }
 }
 
@@ -221,7 +221,7 @@ fn distance_is_not_slowness() {
             let mut group = Group::new(at_start);
             group.network.round_trip_ms = round_trip_ms.into();
             group.run(20_000, |_, _| false);
-            assert!(!group.slow.has_news(), "{at_start:?}, then {round_trip_ms:?}");
+            assert!(!group.slow.has_event(), "{at_start:?}, then {round_trip_ms:?}");
         }
     }
 }
@@ -241,14 +241,14 @@ fn rare_hiccups_are_not_slowness() {
     let mut group = Group::new(LOCAL);
     group.run(60_000, |node, ms| node == SLOW && ms % 10_000 < 1_200);
     assert_eq!(group.changes, 0);
-    assert!(!group.slow.has_news());
+    assert!(!group.slow.has_event());
 }
 
 #[test]
 fn pauses_of_the_whole_network_are_blamed_on_no_replica() {
     let mut group = Group::new(LOCAL);
     group.run(20_000, |node, ms| node != LEADER && ms % 1000 < 300);
-    assert!(!group.slow.has_news());
+    assert!(!group.slow.has_event());
 }
 
 /// The answer of the near replica arrives before each pause, and that of the distant one during it.
@@ -257,7 +257,7 @@ fn leader_that_stands_still_blames_no_replica() {
     let blames = || {
         let mut group = Group::new([0, 2, 60]);
         group.stutter(LEADER, 20);
-        group.slow.has_news()
+        group.slow.has_event()
     };
     assert!(!blames());
 }
@@ -293,6 +293,6 @@ fn leader_wakes_up_to_time_a_replica_and_to_take_it_back() {
     group.run(5, |_, _| false);
     assert_eq!(
         group.network.replication(LEADER).next_proposal(),
-        group.slow.poll_news().map(|(_, until)| until)
+        group.slow.poll_event().map(|(_, until)| until)
     );
 }

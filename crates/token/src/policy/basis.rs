@@ -5,12 +5,12 @@
 
 use super::{Authorization, Policy, TokenError, invalid};
 use crate::access_list::{AccessList, PatternValues, Verdict};
+use crate::auth_methods::{AuthMethod, AuthMethods};
 use crate::certificates::CertificateChain;
 use crate::claims::Claims;
 use crate::key::{Key, KeyId};
 use crate::key_scope::KeyScope;
 use crate::passwords::PasswordVersion;
-use crate::proofs::{Proof, Proofs};
 use crate::revocations::{Revocations, Revoker};
 use crate::rights::{Action, GROUP_PREFIX, Manage, Rights};
 use serde::{Deserialize, Serialize};
@@ -39,7 +39,7 @@ pub(super) struct Certified {
 pub(super) struct User {
     password: Option<PasswordVersion>,
     chain: Option<CertificateChain>,
-    required: Proofs,
+    required: AuthMethods,
     values: PatternValues,
 }
 
@@ -53,7 +53,7 @@ pub struct UserLogin<'a> {
     pub password: Option<PasswordVersion>,
     pub chain: Option<CertificateChain>,
     /// What its listener requires.
-    pub required: Proofs,
+    pub required: AuthMethods,
 }
 
 impl Basis {
@@ -106,21 +106,25 @@ impl Policy {
         self.asks_backend || self.users.passwords().is_some()
     }
 
-    /// Checks that a client has presented all proofs that its listener requires.
+    /// Checks that a client has presented all authentication methods that its listener requires.
     ///
-    /// If the listener names none, one proof is enough. The exception is a node with both client certificates
-    /// and a password file. Its operator may expect that a device needs both, so only a token is enough by
-    /// itself there.
+    /// If the listener names none, one authentication method is enough. The exception is a node with both
+    /// client certificates and a password file. Its operator may expect that a device needs both, so only a
+    /// token is enough by itself there.
     ///
     /// # Errors
-    /// [`TokenError::ProofMissing`].
-    pub fn check_proofs(&self, mut required: Proofs, presented: Proofs) -> Result<(), TokenError> {
+    /// [`TokenError::AuthMethodMissing`].
+    pub fn check_auth_methods(
+        &self,
+        mut required: AuthMethods,
+        presented: AuthMethods,
+    ) -> Result<(), TokenError> {
         let has_both = self.accepts_certificates && self.users.passwords().is_some();
-        if required.is_empty() && has_both && !presented.is_empty() && !presented.has(Proof::Token) {
-            required = Proofs::NONE.with(Proof::Certificate).with(Proof::Password);
+        if required.is_empty() && has_both && !presented.is_empty() && !presented.has(AuthMethod::Token) {
+            required = AuthMethods::NONE.with(AuthMethod::Certificate).with(AuthMethod::Password);
         }
-        match required.iter().find(|proof| !presented.has(*proof)) {
-            Some(missing) => Err(TokenError::ProofMissing(missing)),
+        match required.iter().find(|auth_method| !presented.has(*auth_method)) {
+            Some(missing) => Err(TokenError::AuthMethodMissing(missing)),
             None => Ok(()),
         }
     }
@@ -128,8 +132,8 @@ impl Policy {
     /// The authorization of a user. It counts as a token that is issued at `wall_ms`.
     ///
     /// # Errors
-    /// The name is not a valid subject or is revoked, or the files have changed since the proofs were
-    /// verified.
+    /// The name is not a valid subject or is revoked, or the files have changed since the authentication
+    /// methods were verified.
     pub fn log_in(
         &self,
         login: UserLogin<'_>,
@@ -231,10 +235,10 @@ impl Policy {
         if !user.password.is_none_or(is_current) {
             return Err(TokenError::LoginEnded(name.into()));
         }
-        let presented = Proofs::NONE
-            .with_if(Proof::Certificate, user.chain.is_some())
-            .with_if(Proof::Password, user.password.is_some());
-        self.check_proofs(user.required, presented)
+        let presented = AuthMethods::NONE
+            .with_if(AuthMethod::Certificate, user.chain.is_some())
+            .with_if(AuthMethod::Password, user.password.is_some());
+        self.check_auth_methods(user.required, presented)
     }
 
     /// What the access list, or the scope of the key, says about a topic or filter.

@@ -5,7 +5,7 @@ use crate::config::file::tests::parse;
 use crate::text::tests::saved;
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
-use multibeam_token::{Action, Claims, Policy, Proofs, Revocations, SigningKey, Token, UserLogin};
+use multibeam_token::{Action, AuthMethods, Claims, Policy, Revocations, SigningKey, Token, UserLogin};
 use proptest::prelude::*;
 use proptest::sample::Index;
 use std::collections::BTreeSet;
@@ -92,7 +92,7 @@ fn rights(policy: &Policy) -> BTreeSet<String> {
             client_id: "",
             password: Some(password),
             chain: None,
-            required: Proofs::NONE,
+            required: AuthMethods::NONE,
         };
         clients.push((user.to_owned(), Some(policy.log_in(login, &revoked, 1000 * NOW_S).unwrap())));
     }

@@ -7,7 +7,7 @@ use crate::peer::hex;
 use crate::peer::links::{ControlPlane, Links, Reply};
 use crate::platform::Platform;
 use multibeam_cluster::metadata::Op;
-use multibeam_cluster::{Agent, Surplus, Witness};
+use multibeam_cluster::{Agent, Surplus, WriteCounters};
 use multibeam_consensus::{RpcError, StoreError};
 use multibeam_model::Replica;
 use multibeam_wire::link::{ClusterId, Identity, LinkWelcome, NodeId};
@@ -35,19 +35,19 @@ impl<P: Platform> ControlPlane for Rc<Membership<P>> {
     }
 
     fn is_withdrawn(&self) -> bool {
-        self.parts.standing.is_withdrawn()
+        self.parts.rollback_check.is_withdrawn()
     }
 
     fn disk_writes(&self) -> u64 {
         self.base.store.writes()
     }
 
-    fn witness(&self) -> &RefCell<Witness> {
-        self.parts.standing.witness()
+    fn write_counters(&self) -> &RefCell<WriteCounters> {
+        self.parts.rollback_check.write_counters()
     }
 
     fn handle_welcome(&self, welcome: &LinkWelcome, address: &str) -> Result<bool, StoreError> {
-        self.parts.standing.handle_welcome(welcome, address, || Membership::process_outputs(self))
+        self.parts.rollback_check.handle_welcome(welcome, address, || Membership::process_outputs(self))
     }
 
     fn join(&self, cluster: ClusterId) -> Result<(), StoreError> {

@@ -1,7 +1,7 @@
 //! Recovery from a lost quorum: one surviving node becomes the only voter of a cluster with a new id.
 //!
 //! The new id keeps the former majority out. Other survivors take it when they dial this node
-//! (`standing.rs`), and the controller adds voters as usual.
+//! (`rollback_check.rs`), and the controller adds voters as usual.
 
 use super::Operator;
 use crate::peer::hex;
@@ -77,7 +77,7 @@ impl<P: Platform> Operator<P> {
         // Entries that this node does not know to be committed may have been acknowledged, so they count too.
         let logged = self.base.consensus.metadata_of_whole_log().await.map_err(failed)?;
         let before = ClusterMetadata::later_of(&logged, &self.base.metadata());
-        if let Some(reason) = self.standing.superseded() {
+        if let Some(reason) = self.rollback_check.superseded() {
             return Err(RecoverError::Superseded(reason));
         }
         let own = self.base.own();

@@ -237,7 +237,7 @@ impl<P: Platform> Reporter<P> {
 
     /// All warnings for the status. If the cluster was recovered without this node, that is the only one.
     fn warnings(&self) -> Vec<String> {
-        if let Some(superseded) = self.standing.superseded() {
+        if let Some(superseded) = self.rollback_check.superseded() {
             return vec![superseded];
         }
         let mut warnings =

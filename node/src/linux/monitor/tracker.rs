@@ -2,8 +2,8 @@
 //! with the shards'.
 //!
 //! The eBPF programs report half-closes and retransmissions at once, however many connections there are. A
-//! *sweep* reads the whole table, as often as its share of a core allows. It finds zero windows and leaks,
-//! and all other troubles if eBPF is not available.
+//! *table scan* reads the whole table, as often as its share of a core allows. It finds zero windows and
+//! leaks, and all other troubles if eBPF is not available.
 
 use super::ebpf::{Ebpf, EbpfError, KernelCounts};
 use super::sock_diag::{self, Socket};
@@ -31,8 +31,8 @@ pub(super) const TROUBLED_MAX: usize = 4096;
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The pause after a sweep is this many times its CPU time, without eBPF and with it.
-const SWEEP_PAUSE: [u32; 2] = [200, 500];
+/// The pause after a table scan is this many times its CPU time, without eBPF and with it.
+const TABLE_SCAN_PAUSE: [u32; 2] = [200, 500];
 
 /// Interval between two comparisons of the kernel's table with those of the shards. A difference counts only
 /// if two in a row show it, because the tables are not read at the same moment.
@@ -119,7 +119,7 @@ pub struct Tracked {
     pub troubled: BTreeMap<SocketId, Troubled>,
     /// Connections that were reported, by [`Trouble`].
     pub reported: [u64; 5],
-    /// Connections in the kernel's table at the last sweep.
+    /// Connections in the kernel's table at the last table scan.
     pub sockets: u64,
 }
 
@@ -178,15 +178,16 @@ struct Task {
 #[derive(Default)]
 struct State {
     tracked: Tracked,
-    sweep_at: Time,
+    table_scan_at: Time,
     compare_at: Time,
-    /// The troubles that the last sweep has shown, each with the time of the first sweep that showed it.
+    /// The troubles that the last table scan has shown, each with the time of the first table scan that
+    /// showed it.
     signs: BTreeMap<(SocketId, Trouble), Time>,
     swept_at: Time,
     /// Differences of the last comparison, and those that the one before had too.
     differences: BTreeSet<(SocketId, Trouble)>,
     confirmed: Vec<(SocketId, Trouble)>,
-    /// The last sweep has failed.
+    /// The last table scan has failed.
     has_failed: bool,
     log: RefusalLog,
 }
@@ -257,8 +258,8 @@ impl Task {
     /// Sweeps if that is due, and reports the troubles that have lasted for `after` and the confirmed
     /// differences between the kernel and the shards.
     async fn check(&mut self, after: Duration) {
-        if self.state.sweep_at <= self.clock.now() {
-            self.sweep().await;
+        if self.state.table_scan_at <= self.clock.now() {
+            self.table_scan().await;
         }
         let State { signs, swept_at, confirmed, .. } = &self.state;
         let lasting =
@@ -270,8 +271,8 @@ impl Task {
     }
 
     /// Reads the kernel's table, notes since when each connection shows its trouble, and schedules the next
-    /// sweep. It also compares the table with those of the shards, if that is due.
-    async fn sweep(&mut self) {
+    /// table scan. It also compares the table with those of the shards, if that is due.
+    async fn table_scan(&mut self) {
         let now = self.clock.now();
         let cpu_before = cpu_time();
         let state = &mut self.state;
@@ -286,8 +287,8 @@ impl Task {
                 signs.insert(sign, state.signs.get(&sign).copied().unwrap_or(now));
             }
         });
-        let factor = SWEEP_PAUSE[usize::from(state.tracked.source == Source::Ebpf)];
-        state.sweep_at = now + cpu_time().saturating_sub(cpu_before) * factor;
+        let factor = TABLE_SCAN_PAUSE[usize::from(state.tracked.source == Source::Ebpf)];
+        state.table_scan_at = now + cpu_time().saturating_sub(cpu_before) * factor;
         state.signs = signs;
         state.swept_at = now;
         state.tracked.sockets = sockets.len() as u64;

@@ -12,7 +12,7 @@ use std::rc::Rc;
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// Time for each part of a handshake: TLS, LINK_HELLO, and the proof of the peer's identity.
+/// Time for each part of a handshake: TLS, LINK_HELLO, and the verification of the peer's identity.
 const HANDSHAKE_MAX: Duration = Duration::from_secs(2);
 
 /// Starts the task that accepts connections as long as the node runs.
@@ -61,8 +61,8 @@ impl<C: ControlPlane> Accept<C> {
         }
     }
 
-    /// Performs the link handshake, waits for the proof of the peer's identity, and runs the connection until
-    /// it ends.
+    /// Performs the link handshake, waits for the verification of the peer's identity, and runs the
+    /// connection until it ends.
     async fn run(&self, mut stream: MaybeTls<Stream<C>>) {
         let control = &self.control;
         let established = match self.in_time(handshake::accept(control, &mut stream)).await {
@@ -74,7 +74,7 @@ impl<C: ControlPlane> Accept<C> {
             return self.reject(&error);
         }
         self.end_handshake();
-        // Without TLS the address is the proof of a node's identity, so only the resolver may tell it.
+        // Without TLS the address is the verification of a node's identity, so only the resolver may tell it.
         if control.links().tls().is_some() {
             // Later dials of the peer's name then also try the IP address that it has connected from.
             control.links().table.borrow().names.seen_at(&established.address, self.from);
@@ -84,36 +84,37 @@ impl<C: ControlPlane> Accept<C> {
         control.links().table.borrow_mut().accepted -= 1;
     }
 
-    /// Waits until the identity of the peer is proven, and no other process contests it. For that, this node
-    /// dials the known address of the peer. The peer has already been sent LINK_WELCOME, because it may be
-    /// waiting for this node in the same way.
+    /// Waits until the identity of the peer is verified, and no other process contests it. For that, this
+    /// node dials the known address of the peer. The peer has already been sent LINK_WELCOME, because it may
+    /// be waiting for this node in the same way.
     async fn prove(&self, established: &Established) -> Result<(), Failed> {
         let control = &self.control;
-        let is_unproven = || matches!(established.check(control), LinkCheck::Unproven | LinkCheck::Contested);
-        if !is_unproven() {
+        let is_unverified =
+            || matches!(established.check(control), LinkCheck::Unverified | LinkCheck::Contested);
+        if !is_unverified() {
             return Ok(());
         }
         let addresses = control.agent().borrow().addresses_on_record(&established.peer);
-        dial::start_proof(control, established.peer.disk, &addresses);
-        let proven = async {
+        dial::start_verification(control, established.peer.disk, &addresses);
+        let verified = async {
             loop {
                 // The wait begins before the check, so that no notification between the two is missed.
                 let progress = control.progress().notified();
-                if !is_unproven() {
+                if !is_unverified() {
                     break;
                 }
                 progress.await;
             }
         };
-        let proven = self.in_time(proven).await;
-        dial::end_proof(control, established.peer.disk, &addresses);
+        let verified = self.in_time(verified).await;
+        dial::end_verification(control, established.peer.disk, &addresses);
         let node = established.peer.node;
         let error = if established.check(control) == LinkCheck::Contested {
             HandshakeError::Rejected(RefusedPeer::DuplicateNodeId(node))
         } else {
-            HandshakeError::Unproven(node)
+            HandshakeError::Unverified(node)
         };
-        proven.ok_or(Failed { peer: Some(node), error })
+        verified.ok_or(Failed { peer: Some(node), error })
     }
 
     fn end_handshake(&self) {

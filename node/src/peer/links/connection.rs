@@ -419,7 +419,11 @@ impl<C: ControlPlane> Connection<C> {
                 self.handle_metadata_part(frame.header.seq, state)?;
             }
             LinkPayload::DiskWrites(writes) => {
-                control.witness().borrow_mut().record(peer, *writes, control.agent().borrow().metadata());
+                control.write_counters().borrow_mut().record(
+                    peer,
+                    *writes,
+                    control.agent().borrow().metadata(),
+                );
             }
             LinkPayload::Request(request) => {
                 control.agent().borrow_mut().mark_active();

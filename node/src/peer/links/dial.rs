@@ -36,8 +36,8 @@ const PAUSE_REJECTED: Duration = Duration::from_secs(2);
 /// never given up.
 const PAUSE_OWN: Duration = Duration::from_secs(10);
 
-/// Dials addresses at which a peer has to prove that it has this disk, until [`end_proof`].
-pub(super) fn start_proof<C: ControlPlane>(control: &C, disk: DiskId, addresses: &BTreeSet<SmolStr>) {
+/// Dials addresses at which a peer has to prove that it has this disk, until [`end_verification`].
+pub(super) fn start_verification<C: ControlPlane>(control: &C, disk: DiskId, addresses: &BTreeSet<SmolStr>) {
     let proofs = addresses.iter().map(|address| (address.clone(), disk));
     control.links().table.borrow_mut().proofs.extend(proofs);
     update_targets(control);
@@ -45,7 +45,7 @@ pub(super) fn start_proof<C: ControlPlane>(control: &C, disk: DiskId, addresses:
     addresses.iter().for_each(|address| links.dial_now(address));
 }
 
-pub(super) fn end_proof<C: ControlPlane>(control: &C, disk: DiskId, addresses: &BTreeSet<SmolStr>) {
+pub(super) fn end_verification<C: ControlPlane>(control: &C, disk: DiskId, addresses: &BTreeSet<SmolStr>) {
     let mut links = control.links().table.borrow_mut();
     for address in addresses {
         if let Some(at) = links.proofs.iter().position(|(other, of)| other == address && *of == disk) {
@@ -209,7 +209,7 @@ impl<C: ControlPlane> Dialler<C> {
                         error,
                         HandshakeError::RejectedByPeer(_)
                             | HandshakeError::Rejected(_)
-                            | HandshakeError::Unproven(_)
+                            | HandshakeError::Unverified(_)
                     );
                     pause = if rejected { PAUSE_REJECTED } else { (pause * 2).min(PAUSE_MAX) };
                     let end = if error.is_lasting() { AttemptEnd::Blocked } else { AttemptEnd::Unreachable };

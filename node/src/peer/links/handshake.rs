@@ -5,7 +5,7 @@ use super::{ACCEPTED_MAX, ControlPlane};
 use crate::peer::hex;
 use crate::peer::link_tls::LinkTlsError;
 use crate::platform::Platform;
-use multibeam_cluster::{Claim, HandshakeVerdict, LinkCheck, RefusedPeer, Witness};
+use multibeam_cluster::{Claim, HandshakeVerdict, LinkCheck, RefusedPeer, WriteCounters};
 use multibeam_wire::link::{
     ClusterId, Identity, LinkDecoder, LinkDirection, LinkHello, LinkPayload, LinkPurpose, LinkWelcome,
     NodeId, StoreId,
@@ -37,7 +37,7 @@ pub(super) enum HandshakeError {
          add its new address to cluster.join on this node, or set up [cluster.tls]",
         .0.0
     )]
-    Unproven(NodeId),
+    Unverified(NodeId),
     /// This node has dialled a process while another one with its node id may still answer.
     #[error("answers as node {:016x}, which the cluster knows at another address", .0.0)]
     Contested(NodeId),
@@ -79,7 +79,7 @@ impl HandshakeError {
             Self::NotALink
             | Self::RejectedByPeer(_)
             | Self::Rejected(_)
-            | Self::Unproven(_)
+            | Self::Unverified(_)
             | Self::Full
             | Self::Store(_) => true,
             Self::Io(_) | Self::Closed | Self::Changed | Self::Contested(_) => false,
@@ -134,7 +134,7 @@ pub(super) async fn dial<C: ControlPlane, S: AsyncRead + AsyncWrite + Unpin>(
         cluster_name: &control.links().settings.cluster_name,
     };
     // Later reports on other connections may overtake the answer.
-    let witness = control.witness().borrow().clone();
+    let write_counters = control.write_counters().borrow().clone();
     send(stream, &LinkPayload::Hello(hello)).await?;
     let mut input = Vec::new();
     let received = read_frame(stream, LinkDirection::ToDialler, &mut input).await?;
@@ -146,7 +146,7 @@ pub(super) async fn dial<C: ControlPlane, S: AsyncRead + AsyncWrite + Unpin>(
         Claim::Refused(refused) => return Err(HandshakeError::Rejected(refused)),
     }
     // Depending on what the peer knows, this may also restart this node or change its cluster id.
-    check_welcome(control, &received.welcome.ok_or(HandshakeError::NotALink)?, &witness, address)?;
+    check_welcome(control, &received.welcome.ok_or(HandshakeError::NotALink)?, &write_counters, address)?;
     let invited = control.links().settings.names(address);
     if let Some(cluster_id) = check_peer(control, &received.identity, invited)? {
         join_cluster(control, &received.identity, cluster_id)?;
@@ -164,15 +164,15 @@ pub(super) async fn dial<C: ControlPlane, S: AsyncRead + AsyncWrite + Unpin>(
         store: StoreId::default(),
         input,
     };
-    if established.check(control) == LinkCheck::Unproven {
-        return Err(HandshakeError::Unproven(established.peer.node));
+    if established.check(control) == LinkCheck::Unverified {
+        return Err(HandshakeError::Unverified(established.peer.node));
     }
     Ok(established)
 }
 
 /// The accepting side: checks the peer's LINK_HELLO, and answers with LINK_WELCOME. A rejected peer is told
 /// the reason. With TLS, a node without a cluster joins that of a peer that its configuration names. The
-/// caller still has to wait for the proof of the peer's identity.
+/// caller still has to wait for the verification of the peer's identity.
 pub(super) async fn accept<C: ControlPlane, S: AsyncRead + AsyncWrite + Unpin>(
     control: &C,
     stream: &mut S,
@@ -243,16 +243,17 @@ pub(super) async fn accept<C: ControlPlane, S: AsyncRead + AsyncWrite + Unpin>(
 fn welcome<C: ControlPlane>(control: &C, peer: &Identity) -> Option<LinkWelcome> {
     let agent = control.agent().borrow();
     let identity = agent.handshake_identity();
-    let dialler = control.witness().borrow().describe_dialler(identity.cluster, peer, agent.metadata())?;
+    let dialler =
+        control.write_counters().borrow().describe_dialler(identity.cluster, peer, agent.metadata())?;
     Some(LinkWelcome { identity, disk_writes: control.disk_writes(), dialler })
 }
 
-/// Checks whether the disk of either node is out of date. `witness`: as it was before this node sent
+/// Checks whether the disk of either node is out of date. `write_counters`: as it was before this node sent
 /// LINK_HELLO.
 fn check_welcome<C: ControlPlane>(
     control: &C,
     welcome: &LinkWelcome,
-    witness: &Witness,
+    write_counters: &WriteCounters,
     address: &str,
 ) -> Result<(), HandshakeError> {
     let Identity { node, disk, .. } = welcome.identity;
@@ -264,7 +265,7 @@ fn check_welcome<C: ControlPlane>(
         return Err(HandshakeError::Changed);
     }
     // The peer's disk has gone back, so it may have forgotten votes that it has cast.
-    if welcome.disk_writes < witness.writes(disk) {
+    if welcome.disk_writes < write_counters.writes(disk) {
         return Err(reject(control, RefusedPeer::RolledBack(node)));
     }
     Ok(())

@@ -82,7 +82,7 @@ fn adjust_values(reserve: &Reserve, part: usize, used: usize, loan: &mut usize) 
         *loan += part - limit;
     } else if limit > used.max(part) {
         // Another shard may have overdrawn the reserve, which unused loans make up for.
-        let returned = reserve.overdraft().min(limit - used.max(part));
+        let returned = reserve.temporary_limit().min(limit - used.max(part));
         if returned > 0 {
             reserve.give_back(returned);
             *loan -= returned;
@@ -103,7 +103,7 @@ fn adjust_users(reserve: &Reserve, step: usize, used: usize, reported: &mut usiz
         reserve.give_back(*reported - used - step);
         *reported = used + step;
     }
-    (*reported + reserve.left()).saturating_sub(reserve.overdraft())
+    (*reported + reserve.left()).saturating_sub(reserve.temporary_limit())
 }
 
 impl<K: Kernel> Loop<K> {
@@ -163,6 +163,6 @@ mod tests {
         let mut loans = [0; 2];
         let mut turn = || loans.each_mut().map(|loan| adjust_values(&reserve, part, part / 16 * 15, loan));
         turn();
-        assert_eq!((turn(), reserve.overdraft()), ([part; 2], 0));
+        assert_eq!((turn(), reserve.temporary_limit()), ([part; 2], 0));
     }
 }

@@ -51,8 +51,8 @@ impl<K: Kernel> Loop<K> {
         }
         let local = || self.kernel.local_address(self.connections.sock(slot)?);
         let requires_tls = self.transports.requires_tls.at(local);
-        let required = self.limits.required_proofs.at(local);
-        self.shard.set_required_proofs(self.connections.id(slot), required);
+        let required = self.limits.required_auth_methods.at(local);
+        self.shard.set_required_auth_methods(self.connections.id(slot), required);
         match sniff(&self.scratch[header..end]) {
             // The header was invalid, so the connection only gets its refusal.
             _ if self.shard.closing(self.connections.id(slot)).is_some() => {}

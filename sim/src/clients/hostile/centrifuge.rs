@@ -9,7 +9,7 @@ use crate::clients::transport::Transports;
 use crate::clients::workload::centrifuge::{Link, LinkEnd, REPLY_TIMEOUT};
 use crate::history::Period;
 use crate::oracles::p13_access::{self, CLOCK_ERROR_MS};
-use crate::oracles::{Excuse, p8_dead_peers, p9_hostile_input};
+use crate::oracles::{Anomaly, p8_dead_peers, p9_hostile_input};
 use crate::plan::tokens::{PRIVATE, token, wall_ms};
 use crate::plan::{CLIENT_PORT, TransportKind};
 use crate::random::Random;
@@ -311,7 +311,7 @@ impl<'a> Attacker<'a> {
         while self.check(link.poll(until).await)?.is_some() {}
         self.probe(&mut link).await?;
         let period = Period::new(silent_us, self.shared.time_us());
-        if !(Excuse::ConnectionDisturbed { node: self.node, period }).applies(self.shared.facts()) {
+        if !(Anomaly::ConnectionDisturbed { node: self.node, period }).applies(self.shared.facts()) {
             self.fail(p8_dead_peers::ORACLE, "is still served after four pings without an answer");
         }
         None

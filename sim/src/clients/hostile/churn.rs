@@ -12,7 +12,7 @@ const WIDE: u16 = u16::MAX;
 const TOPICS: &[&str] = &["churn.1", "churn.2", "churn.3", "churn.4", "churn.5", "churn.6"];
 
 pub(super) async fn act(raw: &mut Raw, random: &mut Random) {
-    raw.end.excused = true;
+    raw.end.allowed = true;
     let mut bytes = raw.hello(random.number(), WIDE);
     let mut number = 0;
     for round in 1..=random.range(10..=40) {

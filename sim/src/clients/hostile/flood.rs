@@ -17,7 +17,7 @@ const PATIENCE: Duration = Duration::from_secs(2);
 
 /// Sends thousands of the smallest frames at once, or of those that ask for an answer.
 pub(super) async fn frames(raw: &mut Raw, random: &mut Random) {
-    raw.end.excused = true;
+    raw.end.allowed = true;
     // With an even id the client gets compact headers: two bytes a frame.
     let hello = raw.hello(2 * random.range(1..=1_000_000), WIDE);
     raw.send(&hello).await;
@@ -35,7 +35,7 @@ pub(super) async fn frames(raw: &mut Raw, random: &mut Random) {
 
 /// Subscribes to many filters, and publishes messages that all of them match.
 pub(super) async fn filters(raw: &mut Raw, random: &mut Random) {
-    raw.end.excused = true;
+    raw.end.allowed = true;
     let mut bytes = raw.hello(random.number(), WIDE);
     for (subscription, topic) in (1..).zip(FILTERS) {
         let start = random.pick(&[Start::New, Start::First]);

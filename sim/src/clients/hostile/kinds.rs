@@ -152,7 +152,7 @@ async fn never_reads(raw: &mut Raw, random: &mut Random) {
         }
     }
     raw.send(&bytes).await;
-    raw.end.excused = true;
+    raw.end.allowed = true;
     tokio::time::sleep(Duration::from_millis(random.range(500..=3_000))).await;
     if random.chance(50) {
         // Continues to send after a possible BYE.

@@ -6,7 +6,7 @@
 use crate::clients::Shared;
 use crate::clients::workload::mqtt::{Link, encode_numbers};
 use crate::history::Period;
-use crate::oracles::Excuse;
+use crate::oracles::Anomaly;
 use crate::oracles::p13_access::{self, CLOCK_ERROR_MS};
 use crate::oracles::{p8_dead_peers, p9_hostile_input};
 use crate::plan::TransportKind;
@@ -271,11 +271,11 @@ impl Attacker<'_> {
         let silent_us = self.shared.time_us();
         link.idle(Duration::from_millis(4_800)).await?;
         ping(&mut link).await?;
-        let excuse = Excuse::ConnectionDisturbed {
+        let anomaly = Anomaly::ConnectionDisturbed {
             node: self.node,
             period: Period::new(silent_us, self.shared.time_us()),
         };
-        if excuse.applies(self.shared.facts()) {
+        if anomaly.applies(self.shared.facts()) {
             return None;
         }
         self.fail(p8_dead_peers::ORACLE, "is still served after twice its keep-alive interval");

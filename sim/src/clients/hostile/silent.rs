@@ -18,7 +18,7 @@ pub(super) async fn mute(raw: &mut Raw, random: &mut Random) {
 
 /// Sends heartbeats and never acknowledges.
 pub(super) async fn never_acks(raw: &mut Raw, random: &mut Random) {
-    raw.end.excused = true;
+    raw.end.allowed = true;
     raw.client.ack = Some(Seq(0));
     let mut bytes = raw.hello(random.number(), WIDE);
     bytes.extend(raw.subscribe(random.length(0..=9), WIDE));

@@ -8,7 +8,7 @@ use super::raw::Raw;
 use crate::clients::Shared;
 use crate::clients::workload::http;
 use crate::history::Period;
-use crate::oracles::Excuse;
+use crate::oracles::Anomaly;
 use crate::oracles::p13_access::{CLOCK_ERROR_MS, ORACLE};
 use crate::plan::ADMIN_PORT;
 use crate::plan::tokens::{PRIVATE, token, token_issued_at, wall_ms};
@@ -168,7 +168,7 @@ async fn keep_returning(shared: Rc<Shared>, subject: String, token: String, mut 
             if is_tried && is_served(&shared, node, &token, &subject, &mut random).await {
                 // A cluster that has lost its only disk has no revocations any more.
                 tokio::time::sleep(Duration::from_millis(REFUSED_WITHIN_MS)).await;
-                let rebuilt = Excuse::ClusterRebuilt { period: Period::new(revoked_us, shared.time_us()) };
+                let rebuilt = Anomaly::ClusterRebuilt { period: Period::new(revoked_us, shared.time_us()) };
                 if (0..nodes.len()).any(|node| has_revocation(&shared, node, &subject))
                     && !rebuilt.applies(shared.facts())
                 {

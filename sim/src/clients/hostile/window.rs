@@ -8,7 +8,7 @@ use std::time::Duration;
 
 /// The window starts at zero and grows.
 pub(super) async fn tiny(raw: &mut Raw, random: &mut Random) {
-    raw.end.excused = true;
+    raw.end.allowed = true;
     let mut bytes = raw.hello(random.number(), 0);
     bytes.extend(raw.subscribe(random.length(0..=9), 0));
     raw.send(&bytes).await;
@@ -28,7 +28,7 @@ pub(super) async fn tiny(raw: &mut Raw, random: &mut Random) {
 
 /// The window stays at zero: no message may arrive, and the node has no reason to close.
 pub(super) async fn zero(raw: &mut Raw, random: &mut Random) {
-    raw.end.excused = true;
+    raw.end.allowed = true;
     let mut bytes = raw.hello(random.number(), 0);
     bytes.extend(raw.subscribe(random.length(0..=9), 0));
     raw.send(&bytes).await;

@@ -5,7 +5,7 @@
 //! that user or takes its rights away, and its open connection must then lose its access (P13).
 
 use super::{Operator, logins};
-use crate::plan::Duty;
+use crate::plan::OperatorTask;
 use multibeam_node::config::{NodeConfig, Reload};
 use multibeam_token::Users;
 use multibeam_wire::mqtt::{Packet, Publish, Qos, Version};
@@ -70,7 +70,7 @@ pub(super) async fn run(operator: &Operator) {
 
 async fn change_settings(operator: &Operator, node: usize) -> Result<(), String> {
     let user = user_of(reload(operator, node).await?);
-    if !operator.shared().plan.operator.contains(&Duty::Logins) {
+    if !operator.shared().plan.operator.contains(&OperatorTask::Logins) {
         return Ok(());
     }
     let mut stream = logins::connect(operator, node, &user, PASSWORD).await?;

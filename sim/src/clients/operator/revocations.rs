@@ -5,7 +5,7 @@
 
 use super::Operator;
 use crate::history::Period;
-use crate::oracles::Excuse;
+use crate::oracles::Anomaly;
 use crate::plan::tokens::{PRIVATE, token};
 use serde_json::json;
 
@@ -20,7 +20,7 @@ struct Guest {
 
 impl Guest {
     fn may_be_forgotten(&self, operator: &Operator) -> bool {
-        Excuse::ClusterRebuilt { period: Period::since(self.revoked_us) }.applies(operator.shared().facts())
+        Anomaly::ClusterRebuilt { period: Period::since(self.revoked_us) }.applies(operator.shared().facts())
     }
 }
 

@@ -1,5 +1,5 @@
 //! Rooms: users with two tabs each enter and leave a room for which they need subscription tokens, while a
-//! moderator removes them and lets them back in. The story runs as a scenario, and in ordinary plans under
+//! moderator removes them and lets them back in. The scenario runs as a scenario, and in ordinary plans under
 //! their faults.
 //!
 //! - A user gets no message that was published after its removal was confirmed, or after its last token has
@@ -17,7 +17,7 @@ mod phone;
 
 use super::{Stage, eventually};
 use crate::history::Period;
-use crate::oracles::Excuse;
+use crate::oracles::Anomaly;
 use crate::oracles::p13_access::{self, CLOCK_ERROR_MS};
 use crate::plan::START_S;
 use crate::plan::tokens::{sign, wall_ms};
@@ -286,7 +286,7 @@ impl Run {
         let is_forgotten = |at_ms: u64| {
             let asked_us =
                 (at_ms - START_S * 1000).saturating_sub(CONFIRMATION_MAX.as_millis() as u64) * 1000;
-            Excuse::ClusterRebuilt { period: Period::since(asked_us) }.applies(self.stage.shared.facts())
+            Anomaly::ClusterRebuilt { period: Period::since(asked_us) }.applies(self.stage.shared.facts())
         };
         if account.removed_ms.is_some_and(|at_ms| published_ms > at_ms && !is_forgotten(at_ms))
             || published_ms > account.expires_ms + CLOCK_ERROR_MS

@@ -3,7 +3,7 @@
 use crate::clients::{Shared, SubscriptionState};
 use crate::history::publish_of;
 use crate::history::{Period, Places, PublishId, What};
-use crate::oracles::Excuse;
+use crate::oracles::Anomaly;
 use crate::oracles::p3_gaps::is_range;
 use crate::plan::{StartPlan, SubscriptionPlan, Target};
 use crate::random::Random;
@@ -25,7 +25,7 @@ const HOLD_MAX: Duration = Duration::from_millis(50);
 /// Until a subscription is requested again that the node refused because it holds too many topics.
 const REFUSED_PAUSE: Duration = Duration::from_millis(500);
 
-/// Prefixes of topics that only hostile clients, the probes for availability, the stories and the operator
+/// Prefixes of topics that only hostile clients, the probes for availability, the scenarios and the operator
 /// publish to.
 const FOREIGN: &[&str] = &[
     "operator.",
@@ -360,14 +360,14 @@ impl Subscriber {
     fn has_left(&self, partition: u32) -> bool {
         let period = Period::until(self.shared.time_us());
         let has_topic_left = |topic| {
-            Excuse::TopicLeft { topic, partition: Some(partition), period }.applies(self.shared.facts())
+            Anomaly::TopicLeft { topic, partition: Some(partition), period }.applies(self.shared.facts())
         };
         let plan = &self.shared.plan;
         let wanted = plan.wanted(&self.plan.target);
         let names: Vec<&str> = wanted.iter().map(|topic| plan.workload.topics[*topic].as_str()).collect();
         // The children of a parent replace it. P3 checks that they continue where it has ended.
         self.shared.splits().has_passed_on(partition, &names)
-            || Excuse::PartitionRemoved { partition, period }.applies(self.shared.facts())
+            || Anomaly::PartitionRemoved { partition, period }.applies(self.shared.facts())
             || wanted.into_iter().any(has_topic_left)
     }
 

@@ -2,7 +2,7 @@
 
 use super::{Case, cases};
 use crate::commands::run_seed;
-use crate::plan::{Scenario, Story};
+use crate::plan::{Scenario, ScenarioKind};
 use crate::run::Options;
 use multibeam_model::mutations::Mutation;
 
@@ -24,12 +24,12 @@ pub(super) const CASES: &[Case] = cases![
 /// Seeds that are tried for a mutation.
 const SEEDS_MAX: usize = 8;
 
-fn calm(story: Story) -> Scenario {
-    Scenario { story, is_rough: false }
+fn calm(scenario_kind: ScenarioKind) -> Scenario {
+    Scenario { scenario_kind, is_rough: false }
 }
 
-fn rough(story: Story) -> Scenario {
-    Scenario { story, is_rough: true }
+fn rough(scenario_kind: ScenarioKind) -> Scenario {
+    Scenario { scenario_kind, is_rough: true }
 }
 
 fn assert_passes(scenario: Scenario) {
@@ -45,54 +45,54 @@ fn assert_detects(scenario: Scenario, mutation: Mutation) {
 }
 
 fn storm_at_all_nodes() {
-    assert_passes(calm(Story::Storm));
-    assert_detects(calm(Story::Storm), Mutation::BucketIgnored);
+    assert_passes(calm(ScenarioKind::Storm));
+    assert_detects(calm(ScenarioKind::Storm), Mutation::BucketIgnored);
 }
 
 fn storm_at_one_node() {
-    assert_passes(rough(Story::Storm));
+    assert_passes(rough(ScenarioKind::Storm));
 }
 
 fn members_of_a_group_come_and_go() {
-    assert_passes(calm(Story::Groups));
-    assert_detects(calm(Story::Groups), Mutation::ProgressOfSent);
-    assert_detects(calm(Story::Groups), Mutation::ClaimsIgnored);
+    assert_passes(calm(ScenarioKind::Groups));
+    assert_detects(calm(ScenarioKind::Groups), Mutation::ProgressOfSent);
+    assert_detects(calm(ScenarioKind::Groups), Mutation::ClaimsIgnored);
 }
 
 fn node_with_members_of_a_group_is_killed() {
-    assert_passes(rough(Story::Groups));
+    assert_passes(rough(ScenarioKind::Groups));
 }
 
 fn users_of_a_room_come_and_go() {
-    assert_passes(calm(Story::Rooms));
-    assert_detects(calm(Story::Rooms), Mutation::LeaveOmitted);
-    assert_detects(calm(Story::Rooms), Mutation::UnlistedListed);
+    assert_passes(calm(ScenarioKind::Rooms));
+    assert_detects(calm(ScenarioKind::Rooms), Mutation::LeaveOmitted);
+    assert_detects(calm(ScenarioKind::Rooms), Mutation::UnlistedListed);
 }
 
 fn node_with_users_of_a_room_is_killed() {
-    assert_passes(rough(Story::Rooms));
+    assert_passes(rough(ScenarioKind::Rooms));
 }
 
 fn settings_are_reloaded_under_load() {
-    assert_passes(calm(Story::Reload));
+    assert_passes(calm(ScenarioKind::Reload));
 }
 
 fn node_without_a_link_to_the_leader_is_not_ready() {
-    assert_passes(calm(Story::Readiness));
+    assert_passes(calm(ScenarioKind::Readiness));
 }
 
 fn stations_and_latencies_agree_with_the_clients() {
-    assert_passes(calm(Story::Stations));
+    assert_passes(calm(ScenarioKind::Stations));
 }
 
 fn address_that_floods_a_node_does_not_harm_its_neighbour() {
-    assert_passes(calm(Story::Neighbour));
+    assert_passes(calm(ScenarioKind::Neighbour));
 }
 
 fn subject_that_floods_from_many_addresses_does_not_harm_its_neighbour() {
-    assert_passes(rough(Story::Neighbour));
+    assert_passes(rough(ScenarioKind::Neighbour));
 }
 
 fn neighbour_does_not_wait_for_a_broadcast() {
-    assert_passes(calm(Story::Broadcast));
+    assert_passes(calm(ScenarioKind::Broadcast));
 }

@@ -140,7 +140,7 @@ fn resumed(child: u32) -> Vec<What> {
 }
 
 #[test]
-fn correct_histories_pass_without_an_excuse() {
+fn correct_histories_pass_without_an_anomaly() {
     for events in [live, lagging, resumed] {
         let (run, child) = Run::split();
         let run = run.in_production();

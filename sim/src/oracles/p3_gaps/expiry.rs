@@ -6,7 +6,7 @@
 
 use super::known::Known;
 use crate::history::{End, Entry, Period, PublishId, What};
-use crate::oracles::Excuse;
+use crate::oracles::Anomaly;
 use crate::oracles::p13_access::CLOCK_ERROR_MS;
 use crate::plan::Plan;
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,9 +38,9 @@ pub(super) fn check(known: &Known<'_>, history: &[Entry]) -> Option<String> {
             ended_us + lifetime_us + on_the_way_us(plan) + clock_error_us(plan, asked.is_on_disk) + COARSE_US;
         let late_us = after_us.checked_sub(over_us).filter(|late_us| *late_us > 0)?;
         let period = Period::new(ended_us, *after_us);
-        let is_excused = Excuse::HeldBetweenNodes { period, late_us }.applies(known.facts)
-            || (asked.is_on_disk && Excuse::AgedByWrongClock { period }.applies(known.facts));
-        (!is_excused).then(|| {
+        let is_allowed = Anomaly::HeldBetweenNodes { period, late_us }.applies(known.facts)
+            || (asked.is_on_disk && Anomaly::AgedByWrongClock { period }.applies(known.facts));
+        (!is_allowed).then(|| {
             format!(
                 "{publish:?} was sent after {after_us} us; its time was over at {over_us} us at the latest"
             )

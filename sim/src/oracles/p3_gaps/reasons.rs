@@ -4,7 +4,7 @@
 use super::known::MessageId;
 use super::{Known, Replays, SubscriptionLog};
 use crate::history::{End, Fact, Period};
-use crate::oracles::Excuse;
+use crate::oracles::Anomaly;
 use crate::plan::{Interface, OverflowPlan, StartPlan, Target};
 use multibeam_wire::{GapReason, Position};
 
@@ -29,7 +29,7 @@ impl SubscriptionLog {
             return Err(format!("received a gap for a new generation within one, from {from} to {to}"));
         }
         if let Some(kept) = goes_back_before(known, partition, from, to)
-            && !(Excuse::SplitUndone { partition, period: Period::until(now_us) }).applies(known.facts)
+            && !(Anomaly::SplitUndone { partition, period: Period::until(now_us) }).applies(known.facts)
         {
             return Err(format!("was sent back from {from} to {to}, although the log was kept up to {kept}"));
         }
@@ -47,7 +47,8 @@ impl SubscriptionLog {
             let is_passed = position.offset <= from.offset
                 && known.by_position.get(&formerly).is_none_or(|former| *former == message);
             // A replay does not know of the messages that were evicted before it began. This is asked last,
-            // because it may use an excuse, and a production plan must not use one that it does not need.
+            // because it may use an allowed anomaly, and a production plan must not use one that it does not
+            // need.
             let is_earlier = || {
                 replays.may_omit(known, partition, position, message)
                     && !known.is_retained_for_filter(message, now_us)

@@ -8,7 +8,7 @@ use super::expiry::earliest_us;
 use super::known::{Known, MessageId, PublishInfo};
 use super::reasons::COARSE_US;
 use crate::history::{End, Period};
-use crate::oracles::Excuse;
+use crate::oracles::Anomaly;
 use crate::plan::OverflowPlan;
 
 /// The bytes of young messages that a topic keeps.
@@ -42,10 +42,10 @@ impl Known<'_> {
                 u32::MAX => self.is_within_limits(message, own, FLOOR_MESSAGES, BURST_BYTES as u32, now_us),
                 _ => true,
             };
-            return is_floor() || !Excuse::Shortened { period: Period::until(now_us) }.applies(self.facts);
+            return is_floor() || !Anomaly::Shortened { period: Period::until(now_us) }.applies(self.facts);
         }
         let period = Period::new(own.invoked_us, now_us + COARSE_US);
-        !Excuse::BudgetFull { partition: self.partition_of(message), period }.applies(self.facts)
+        !Anomaly::BudgetFull { partition: self.partition_of(message), period }.applies(self.facts)
     }
 
     /// Whether a crash may have taken a message before its deferred sync (S1).
@@ -57,7 +57,7 @@ impl Known<'_> {
         let period = Period::new(own.invoked_us, seen_us + DEFERRED_US_MAX);
         self.is_at_most_once(message)
             && self.may_be_on_disk(message.1)
-            && Excuse::SyncDeferred { period }.applies(self.facts)
+            && Anomaly::SyncDeferred { period }.applies(self.facts)
     }
 
     /// Whether its class keeps a message at that time, with these limits for the number and the bytes.
@@ -129,7 +129,7 @@ impl Known<'_> {
         // A retry across the move is stored in both partitions, and only its last position is known here.
         let position = self.position_of.get(&message).filter(|_| !self.repeated.contains(&message));
         let partition = position.map(|(partition, _)| *partition);
-        Excuse::TopicLeft { topic: message.1, partition, period: Period::until(now_us) }.applies(self.facts)
+        Anomaly::TopicLeft { topic: message.1, partition, period: Period::until(now_us) }.applies(self.facts)
     }
 
     /// As [`Known::is_retained`], for a subscription that stays in the partition of the message. A topic that

@@ -203,7 +203,7 @@ fn eviction_of_retained_message_fails() {
 }
 
 #[test]
-fn small_budget_excuses_an_eviction_only_if_it_was_full() {
+fn small_budget_anomalies_an_eviction_only_if_it_was_full() {
     let mut plan = fixture::plan();
     plan.node.messages_bytes_max = 12_000;
     plan.node.classes[0].messages = 8;

@@ -3,7 +3,7 @@
 use super::{HeldProgress, LaneProgress};
 use crate::groups::lane_key::LaneKey;
 use crate::records::model::{Application, Steps, Stored, USERS, World, explore, sample};
-use crate::records::{News, Owner, Record, Tag};
+use crate::records::{ClaimEvent, Owner, Record, Tag};
 use multibeam_model::class::{Lane, LaneId, PartitionId};
 use multibeam_model::page::losses::Done;
 use multibeam_model::routes::Membership;
@@ -52,18 +52,20 @@ impl Application for Group {
         });
     }
 
-    fn handle_news(world: &mut World<Self>, at: usize, news: News) {
-        match news {
-            News::Opened(_) => begin_reading(world, at),
-            News::Wanted => world.claim(at).verify(),
-            News::Outrun | News::Lost | News::Refused(_) => world.actors[at].is_active = false,
-            News::Adopted
-            | News::Taken
-            | News::Saved(_)
-            | News::Published
-            | News::Dropped
-            | News::Cancelled
-            | News::Done => {}
+    fn handle_event(world: &mut World<Self>, at: usize, claim_event: ClaimEvent) {
+        match claim_event {
+            ClaimEvent::Opened(_) => begin_reading(world, at),
+            ClaimEvent::Wanted => world.claim(at).verify(),
+            ClaimEvent::Outrun | ClaimEvent::Lost | ClaimEvent::Refused(_) => {
+                world.actors[at].is_active = false
+            }
+            ClaimEvent::Adopted
+            | ClaimEvent::Taken
+            | ClaimEvent::Saved(_)
+            | ClaimEvent::Published
+            | ClaimEvent::Dropped
+            | ClaimEvent::Cancelled
+            | ClaimEvent::Done => {}
         }
     }
 

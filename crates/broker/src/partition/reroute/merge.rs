@@ -4,7 +4,7 @@
 //! enter it in the order of their sequence numbers, or it would refuse those that were overtaken.
 
 use crate::commands::command::Attempt;
-use crate::partition::intake::Entering;
+use crate::partition::publish_queue::Entering;
 use multibeam_model::class::{ClassSet, PartitionId};
 use multibeam_model::identity::is_unordered;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

@@ -248,8 +248,8 @@ impl Partitions<'_> {
         let parents = &mut state.splits.parents;
         let copy = &parents.copies[&id];
         let replication = &mut state.table.get_mut(id).expect("the parent is open").replication;
-        let has_news = replication.copied() != copy.copied;
-        if has_news {
+        let has_event = replication.copied() != copy.copied;
+        if has_event {
             replication.set_copied(copy.copied, now);
         }
         if copy.sent.is_none_or(|sent| sent < replication.applied()) {
@@ -262,7 +262,7 @@ impl Partitions<'_> {
             queue.insert((copy.next_at, id));
         }
         // The next turn sends the report to the leader, or lets this leader act on it.
-        if has_news {
+        if has_event {
             state.queue_commit(id);
             state.splits.needs_turn = true;
         }

@@ -24,7 +24,7 @@ mod requests;
 #[cfg(test)]
 mod tests;
 
-use super::news::News;
+use super::session_event::SessionEvent;
 use super::store::SessionKey;
 use multibeam_broker::collections::columns::Column;
 use multibeam_broker::collections::fair_queue::UserKey;
@@ -72,7 +72,7 @@ enum Step {
     Queued,
     /// The first request has no result yet.
     Reserving,
-    /// The connection has got [`News::Claimed`].
+    /// The connection has got [`SessionEvent::Claimed`].
     Accepted,
 }
 
@@ -99,7 +99,7 @@ pub(super) struct ClientIds {
     /// The sessions that have to send a reminder, until their users are looked up.
     new_reminders: Vec<ConnectionId>,
     evictions: Evictions,
-    news: VecDeque<(ConnectionId, News)>,
+    session_event: VecDeque<(ConnectionId, SessionEvent)>,
 }
 
 /// For the protocol.
@@ -116,7 +116,7 @@ impl ClientIds {
             reminders: Reminders::default(),
             new_reminders: Vec::new(),
             evictions: Evictions::new("ids", mailbox),
-            news: VecDeque::new(),
+            session_event: VecDeque::new(),
         }
     }
 
@@ -124,8 +124,8 @@ impl ClientIds {
         self.sessions.at(slot).map(|session| session.key)
     }
 
-    /// Begins a transient session. Its connection later gets [`News::Claimed`] or [`News::NeedsRecord`], and
-    /// may get [`News::TakenOver`] at any time.
+    /// Begins a transient session. Its connection later gets [`SessionEvent::Claimed`] or
+    /// [`SessionEvent::NeedsRecord`], and may get [`SessionEvent::TakenOver`] at any time.
     ///
     /// `key` stands for the user and the client id. `payer` is the user in whose turn the request is sent.
     pub(super) fn claim(&mut self, id: ConnectionId, payer: Payer, key: SessionKey, turn: &mut Turn) {
@@ -174,12 +174,12 @@ impl ClientIds {
         }
     }
 
-    pub(super) fn poll_news(&mut self) -> Option<(ConnectionId, News)> {
-        self.news.pop_front()
+    pub(super) fn poll_event(&mut self) -> Option<(ConnectionId, SessionEvent)> {
+        self.session_event.pop_front()
     }
 
     pub(super) fn wake(&self, turn: &Turn) -> Wake {
-        let is_due = !self.news.is_empty()
+        let is_due = !self.session_event.is_empty()
             || !self.new_reminders.is_empty()
             // The watch on the evictions has to begin or end.
             || self.has_sessions() != self.evictions.has_inbox()
@@ -248,13 +248,13 @@ impl ClientIds {
     fn handle_eviction(&mut self, holder_id: u64) {
         let slot = self.holders.find(mix(holder_id), |slot| self.sessions[*slot].holder_id == holder_id);
         match slot {
-            Some(slot) => self.end(slot, News::TakenOver),
+            Some(slot) => self.end(slot, SessionEvent::TakenOver),
             None => debug!(holder_id, "ignoring an eviction for an mqtt client id that is released"),
         }
     }
 
-    /// Handles the leader's answer to a request. A first request ends with [`News::Claimed`] or
-    /// [`News::NeedsRecord`]. A reminder or a release that has failed is repeated after a pause.
+    /// Handles the leader's answer to a request. A first request ends with [`SessionEvent::Claimed`] or
+    /// [`SessionEvent::NeedsRecord`]. A reminder or a release that has failed is repeated after a pause.
     fn handle_result(&mut self, request: Request, result: Result<(), ErrorCode>, turn: &Turn) {
         self.requests.handle_done(request);
         // `ValueChanged` is an answer: the id has a record, or a later holder. Any other error leaves that
@@ -282,17 +282,18 @@ impl ClientIds {
             Ok(()) if is_accepted => {}
             Ok(()) => {
                 self.sessions[id.slot].step = Step::Accepted;
-                self.news.push_back((id, News::Claimed { first_claim: 0, resumes: 0, resumed: None }));
+                self.session_event
+                    .push_back((id, SessionEvent::Claimed { first_claim: 0, resumes: 0, resumed: None }));
             }
             // If the request has no answer, the claim of the record finds out, with its own retries.
-            Err(_) if !is_accepted => self.end(id.slot, News::NeedsRecord),
+            Err(_) if !is_accepted => self.end(id.slot, SessionEvent::NeedsRecord),
             Err(code) if has_failed => {
                 debug!(client = ?id, ?code, "repeating the reminder for an mqtt client id");
                 self.queue_reminder(id.slot);
                 self.requests.pause(request, turn.now);
             }
             // The reminder has found a record or a later holder.
-            Err(_) => self.end(id.slot, News::TakenOver),
+            Err(_) => self.end(id.slot, SessionEvent::TakenOver),
         }
     }
 
@@ -381,11 +382,11 @@ impl ClientIds {
         ConnectionId { slot, generation: self.sessions[slot].generation }
     }
 
-    /// Ends a session with this news. Even an evicted session is released, because a reminder may have
+    /// Ends a session with this event. Even an evicted session is released, because a reminder may have
     /// reserved its id again.
-    fn end(&mut self, slot: ClientSlot, news: News) {
-        debug!(client = ?self.connection(slot), ?news, "transient mqtt session has lost its client id");
-        self.news.push_back((self.connection(slot), news));
+    fn end(&mut self, slot: ClientSlot, session_event: SessionEvent) {
+        debug!(client = ?self.connection(slot), ?session_event, "transient mqtt session has lost its client id");
+        self.session_event.push_back((self.connection(slot), session_event));
         self.release(slot);
     }
 

@@ -3,10 +3,10 @@
 use super::connection::{NAME_BYTES_MAX, Setup, SetupStep, Terms, Wait};
 use super::input::{ALIASES_MAX, is_bridge_state, native_topic};
 use super::large_packets::publish_bytes_max;
-use super::news::Resumed;
 use super::ownership::Ownership;
 use super::replies::Content;
 use super::session::Session;
+use super::session_event::Resumed;
 use super::store::{Request, SessionKey, Will};
 use super::{Mqtt, message};
 use crate::protocols::mqtt::will_mark::WillMark;
@@ -48,7 +48,7 @@ impl Mqtt<'_> {
         }
         if self.connection(id).setup().step != SetupStep::HoldingGroups {
             // This waits for the claim, which brings the state of the session.
-            self.wait(id, Wait::News)?;
+            self.wait(id, Wait::SessionEvent)?;
             self.restore_subscriptions(id, now)?;
             // A subscription may be refused now, and must then get no hold.
             self.wait(id, Wait::Requests)?;
@@ -56,7 +56,7 @@ impl Mqtt<'_> {
             self.hold_groups(id, |_| true)?;
         }
         // This waits for the holds.
-        self.wait(id, Wait::News)?;
+        self.wait(id, Wait::SessionEvent)?;
         self.acknowledge(id, connect);
         Ok(())
     }
@@ -181,7 +181,7 @@ impl Mqtt<'_> {
         // can use that again.
         if !connect.client_id.is_empty() || connect.version == Version::V5 {
             setup.request = Some(request);
-            setup.expected_news = 1;
+            setup.expected_events = 1;
             let payer = self.broker.payer(id);
             self.state.client_ids.claim(id, payer, key, self.broker.turn());
         }
@@ -210,7 +210,7 @@ impl Mqtt<'_> {
         };
         let connection = self.connection(id);
         connection.ownership = Ownership::new(claim, expiry_s, heap_bytes, will_topic.as_deref());
-        connection.setup().expected_news = 1;
+        connection.setup().expected_events = 1;
         Ok(())
     }
 
@@ -284,7 +284,7 @@ impl Mqtt<'_> {
     ) {
         let connection = &mut self.state.connections[id.slot];
         connection.ownership.handle_claimed(first_claim, resumes);
-        connection.setup().expected_news = 0;
+        connection.setup().expected_events = 0;
         connection.setup().is_session_present = resumed.is_some();
         debug!(
             client = ?id,

@@ -116,8 +116,8 @@ pub(super) enum Wait {
     Requests,
     /// The same, and the new subscriptions have started in all their partitions.
     Starts,
-    /// The setup has got the news that it expects.
-    News,
+    /// The setup has got the event that it expects.
+    SessionEvent,
     /// There is space for another reply.
     Replies,
     /// The epoch of the messages at QoS 2 is saved.
@@ -130,7 +130,7 @@ pub(super) struct Setup {
     deadline: Time,
     pub(super) step: SetupStep,
     /// How many results of claims, holds and restarts the present step still waits for.
-    pub(super) expected_news: usize,
+    pub(super) expected_events: usize,
     /// For CONNECT: whether the session existed.
     pub(super) is_session_present: bool,
     /// For CONNECT: the request for a transient session, in case it turns out to have a record.
@@ -188,7 +188,7 @@ impl Setup {
         Box::new(Self {
             deadline,
             step,
-            expected_news: 0,
+            expected_events: 0,
             is_session_present: false,
             request: None,
             results: Vec::new(),
@@ -324,7 +324,7 @@ impl Connection {
                 client.are_requests_done()
                     && !client.waiting_subscriptions().any(|source| is_new(number_of(source)))
             }
-            Wait::News => self.setup.as_ref().is_none_or(|setup| setup.expected_news == 0),
+            Wait::SessionEvent => self.setup.as_ref().is_none_or(|setup| setup.expected_events == 0),
             Wait::Replies => !self.replies.is_full(),
             Wait::Epoch => {
                 let received = self.session.received.as_ref();

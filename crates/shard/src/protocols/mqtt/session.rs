@@ -17,7 +17,7 @@ pub(super) use overlaps::can_overlap;
 pub(super) use received::Received;
 pub(super) use splits::Heir;
 
-use super::news::Resumed;
+use super::session_event::Resumed;
 use filter_index::FilterIndex;
 use multibeam_broker::log::patch;
 use multibeam_broker::numbers::RequestNumber;

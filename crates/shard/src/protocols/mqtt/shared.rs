@@ -140,7 +140,7 @@ impl Mqtt<'_> {
         let user = self.client(id).user_id();
         let context = self.broker.service_context();
         self.state.restarts.begin(id, user, restart, pass, context.topics, context.turn)?;
-        self.connection(id).setup().expected_news += 1;
+        self.connection(id).setup().expected_events += 1;
         Ok(())
     }
 
@@ -171,7 +171,7 @@ impl Mqtt<'_> {
                 self.state.holds.take(id, source, payer, topic, hold, self.broker.turn());
                 let connection = self.connection(id);
                 connection.holds += 1;
-                connection.setup().expected_news += 1;
+                connection.setup().expected_events += 1;
             }
         }
         Ok(())
@@ -264,7 +264,7 @@ impl Mqtt<'_> {
             }
             match result {
                 // A setup does not end before it has all its results, so an open connection still has it.
-                Ok(()) => self.connection(id).setup().expected_news -= 1,
+                Ok(()) => self.connection(id).setup().expected_events -= 1,
                 Err(code) => _ = self.fail_request(id, "a shared subscription", code),
             }
         }

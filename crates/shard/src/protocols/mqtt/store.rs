@@ -15,8 +15,8 @@ pub(crate) use listed::{list_session, session_cursors};
 pub use record::session_topic;
 pub(super) use record::{SessionKey, Will};
 
-use super::news::News;
 use super::ownership::Save;
+use super::session_event::SessionEvent;
 use holder::StoredSession;
 use multibeam_broker::clients::ledger::KeptCharge;
 use multibeam_broker::records::{self, ClaimId, Holder, Payer, Records, Urgency};
@@ -77,7 +77,7 @@ pub(super) struct SessionStore {
     /// The charges for the sessions whose connections have ended, and those that have to be released.
     charges: BTreeMap<ClaimId, KeptCharge>,
     ended_charges: Vec<KeptCharge>,
-    news: VecDeque<(ConnectionId, News)>,
+    session_event: VecDeque<(ConnectionId, SessionEvent)>,
 }
 
 impl SessionStore {
@@ -87,12 +87,12 @@ impl SessionStore {
             delayed_wills: BTreeSet::new(),
             charges: BTreeMap::new(),
             ended_charges: Vec::new(),
-            news: VecDeque::new(),
+            session_event: VecDeque::new(),
         }
     }
 
-    /// Begins to make a connection the owner of a session. It later gets [`News::Claimed`] or
-    /// [`News::Refused`]. Returns `None` if its user has too many claims in progress.
+    /// Begins to make a connection the owner of a session. It later gets [`SessionEvent::Claimed`] or
+    /// [`SessionEvent::Refused`]. Returns `None` if its user has too many claims in progress.
     pub(super) fn claim(
         &mut self,
         connection: ConnectionId,
@@ -121,7 +121,8 @@ impl SessionStore {
         self.records.holder(id)?.resumed().map(|resumed| resumed.state)
     }
 
-    /// Stores the state of a session, and later reports [`News::Saved`] with its version or a higher one.
+    /// Stores the state of a session, and later reports [`SessionEvent::Saved`] with its version or a higher
+    /// one.
     pub(super) fn save(&mut self, Save { claim, version, urgency, needs_sync }: Save, state: Vec<u8>) {
         let change = |session: &mut StoredSession| session.set_state(state);
         if needs_sync {
@@ -131,8 +132,8 @@ impl SessionStore {
         }
     }
 
-    /// The connection of a session has ended. It gets no further news. `charge` is called if the session goes
-    /// on.
+    /// The connection of a session has ended. It gets no further event. `charge` is called if the session
+    /// goes on.
     ///
     /// The record is released with the final state in `ending`, and the will is published after its delay.
     /// `charge` makes the user pay for the session until then, see [`SessionStore::poll_ended_charge`].
@@ -160,14 +161,14 @@ impl SessionStore {
         self.ended_charges.pop()
     }
 
-    /// The next news for a connection, which may have gone meanwhile.
-    pub(super) fn poll_news(&mut self) -> Option<(ConnectionId, News)> {
-        self.news.pop_front()
+    /// The next event for a connection, which may have gone meanwhile.
+    pub(super) fn poll_event(&mut self) -> Option<(ConnectionId, SessionEvent)> {
+        self.session_event.pop_front()
     }
 
     pub(super) fn wake(&self, turn: &Turn) -> Wake {
         let will = Wake::at(self.delayed_wills.first().map(|(at, _)| *at));
-        Wake::earliest([Wake::now_if(!self.news.is_empty()), will, self.records.wake(turn)])
+        Wake::earliest([Wake::now_if(!self.session_event.is_empty()), will, self.records.wake(turn)])
     }
 
     /// The routes are about to change from `before` to `after`.
@@ -180,8 +181,8 @@ impl SessionStore {
         self.records.receive(context.topics, context.turn);
         self.end_will_delays(context.turn);
         self.records.advance(context);
-        while let Some((id, news)) = self.records.poll_news() {
-            self.handle_news(id, news, context.turn);
+        while let Some((id, session_event)) = self.records.poll_event() {
+            self.handle_event(id, session_event, context.turn);
         }
     }
 
@@ -218,36 +219,37 @@ impl SessionStore {
         }
         self.records.change_holder(id, |session| {
             let state = std::mem::take(&mut session.discarded).into();
-            self.news.extend(session.connection.map(|connection| (connection, News::Discarded(state))));
+            self.session_event
+                .extend(session.connection.map(|connection| (connection, SessionEvent::Discarded(state))));
         });
     }
 
-    /// Translates the news of a claim for its connection, if that has not ended.
-    fn handle_news(&mut self, id: ClaimId, news: records::News, turn: &mut Turn) {
-        if matches!(news, records::News::Opened(_)) {
+    /// Translates the event of a claim for its connection, if that has not ended.
+    fn handle_event(&mut self, id: ClaimId, session_event: records::SessionEvent, turn: &mut Turn) {
+        if matches!(session_event, records::SessionEvent::Opened(_)) {
             self.report_discarded(id);
         }
         let session = self.records.holder(id).expect("a claim with news exists");
-        let news = match news {
-            records::News::Opened(_) => News::Claimed {
+        let session_event = match session_event {
+            records::SessionEvent::Opened(_) => SessionEvent::Claimed {
                 first_claim: session.content().first_claim,
                 resumes: session.content().resumes,
                 resumed: session.resumed(),
             },
-            records::News::Saved(version) => News::Saved(version),
+            records::SessionEvent::Saved(version) => SessionEvent::Saved(version),
             // Another connection asks for the open session, or has won the race for its record.
-            records::News::Wanted | records::News::Outrun => News::TakenOver,
-            records::News::Lost => News::Lost,
-            records::News::Refused(code) => News::Refused(code),
+            records::SessionEvent::Wanted | records::SessionEvent::Outrun => SessionEvent::TakenOver,
+            records::SessionEvent::Lost => SessionEvent::Lost,
+            records::SessionEvent::Refused(code) => SessionEvent::Refused(code),
             // This shard closes the session for a node that has left the cluster, so it also times the will.
-            records::News::Adopted => return self.delay_will(id),
+            records::SessionEvent::Adopted => return self.delay_will(id),
             // The connection waits for `Opened` and not for the first write, and a cancelled will needs
             // nothing.
-            records::News::Taken | records::News::Cancelled => return,
+            records::SessionEvent::Taken | records::SessionEvent::Cancelled => return,
             // The only messages that the claim of a session publishes or drops are wills.
-            records::News::Published => return turn.stats.add(Stat::MqttWills, 1),
-            records::News::Dropped => return turn.stats.add(Stat::MqttWillsDropped, 1),
-            records::News::Done => {
+            records::SessionEvent::Published => return turn.stats.add(Stat::MqttWills, 1),
+            records::SessionEvent::Dropped => return turn.stats.add(Stat::MqttWillsDropped, 1),
+            records::SessionEvent::Done => {
                 self.ended_charges.extend(self.charges.remove(&id));
                 if let Some(at) = self.records.remove(id).will_at {
                     self.delayed_wills.remove(&(at, id));
@@ -256,7 +258,7 @@ impl SessionStore {
             }
         };
         if let Some(connection) = session.connection {
-            self.news.push_back((connection, news));
+            self.session_event.push_back((connection, session_event));
         }
     }
 }

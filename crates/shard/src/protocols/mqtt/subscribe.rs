@@ -215,15 +215,15 @@ impl Mqtt<'_> {
             self.restart_groups(id)?;
         }
         if self.connection(id).setup().step == SetupStep::RestartingGroups {
-            self.wait(id, Wait::News)?;
+            self.wait(id, Wait::SessionEvent)?;
             self.hold_groups(id, |subscription| subscription.is_starting)?;
         }
         if self.connection(id).setup().step == SetupStep::HoldingGroups {
-            self.wait(id, Wait::News)?;
+            self.wait(id, Wait::SessionEvent)?;
             self.complete_groups(id)?;
         }
         if self.connection(id).setup().step == SetupStep::CompletingGroups {
-            self.wait(id, Wait::News)?;
+            self.wait(id, Wait::SessionEvent)?;
             self.join_groups(id);
         }
         self.wait(id, Wait::Requests)?;

@@ -142,7 +142,7 @@ fn copied_topic_belongs_to_the_same_user() {
 }
 
 #[test]
-fn marks_of_the_leader_stay_until_a_census_has_begun_after_the_copy() {
+fn marks_of_the_leader_stay_until_a_backlog_scan_has_begun_after_the_copy() {
     let nodes = &mut Nodes::new(2);
     let command = copy_with_first_and_last(nodes, UserId::default());
     let logs = &mut nodes.shard(2).logs;
@@ -152,8 +152,8 @@ fn marks_of_the_leader_stay_until_a_census_has_begun_after_the_copy() {
     let last = logs[slot].head().offset;
     logs.mark_copied(slot, last);
     logs.admit_after(slot, Position::default());
-    assert!(!logs.settle_mark(slot, copied_at), "another census has to follow");
-    assert!(!logs[slot].is_owed_at(Offset(1)), "the census may have seen only a part of that backlog");
+    assert!(!logs.settle_mark(slot, copied_at), "another backlog scan has to follow");
+    assert!(!logs[slot].is_owed_at(Offset(1)), "the backlog scan may have seen only a part of that backlog");
     logs.release_mark(slot, copied_at);
     assert!(logs[slot].is_owed_at(last));
     let later = copied_at + Duration::from_secs(10);

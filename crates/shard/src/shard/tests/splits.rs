@@ -115,7 +115,7 @@ impl Node {
         let shard = &mut self.shards[usize::from(from)];
         shard.turn_started(self.now);
         [ShardId(1 - from), RUNTIME].into_iter().for_each(|thread| shard.set_quota(thread, 100));
-        shard.advance_sweeps(usize::MAX);
+        shard.advance_client_scans(usize::MAX);
         shard.tick(self.now);
         shard.commit_publishes(true, self.now);
         for (to, command) in std::iter::from_fn(|| shard.poll_command()).collect::<Vec<_>>() {

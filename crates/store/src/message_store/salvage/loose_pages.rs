@@ -34,7 +34,7 @@ const LEAF_BYTES_MAX: usize = 32 << 20;
 /// The file is read in pieces of this size.
 const READ_BYTES: usize = 1 << 20;
 
-/// A search compares this many blocks. Those of different versions overlap, because sweeps merge blocks.
+/// A search compares this many blocks. Those of different versions overlap, because compactions merge blocks.
 const VERSIONS_MAX: usize = 256;
 
 /// Where a value is in the file.

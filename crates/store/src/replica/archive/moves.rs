@@ -6,10 +6,10 @@
 //! blocks, and one *recent* block for later heads; see the parent module.
 
 use super::{Archive, DirectoryKey, HeadBlock, HeadBlockId, Level, Listing};
+use crate::replica::compaction::AGE_SLACK_PART;
 use crate::replica::reader::{BLOCK_OVERHEAD, Source};
 use crate::replica::stored_log::StoredLog;
 use crate::replica::summary::Head;
-use crate::replica::sweep::AGE_SLACK_PART;
 use multibeam_model::class::Retention;
 use smol_str::SmolStr;
 use std::collections::BTreeMap;
@@ -80,9 +80,9 @@ fn empty_kept_for(retention: Retention) -> Duration {
 }
 
 /// An empty head from before this time is worth a compaction. The slack lets each compaction delete many.
-fn overdue_before_ms(retention: Retention, horizon_ms: u64) -> u64 {
+fn overdue_before_ms(retention: Retention, retention_clock_ms: u64) -> u64 {
     let age = empty_kept_for(retention);
-    horizon_ms.saturating_sub((age + age / AGE_SLACK_PART).as_millis() as u64)
+    retention_clock_ms.saturating_sub((age + age / AGE_SLACK_PART).as_millis() as u64)
 }
 
 /// Splits items into as few parts as possible, all of about the same length.
@@ -92,8 +92,8 @@ fn equal_parts<T>(items: &[T], length_max: usize) -> impl Iterator<Item = &[T]> 
 }
 
 /// Advances the hand by one step, and returns about the number of bytes that the next flush has to write for
-/// that. Ages are measured at `horizon_ms`, a time that follows jumps of the clock only slowly, because a
-/// deletion cannot be undone. Neither a flush nor another call of this function may run meanwhile.
+/// that. Ages are measured at `retention_clock_ms`, a time that follows jumps of the clock only slowly,
+/// because a deletion cannot be undone. Neither a flush nor another call of this function may run meanwhile.
 /// `retention` decides how long a topic without messages keeps its head, and `block_bytes` how many heads a
 /// block takes.
 ///
@@ -102,10 +102,10 @@ fn equal_parts<T>(items: &[T], length_max: usize) -> impl Iterator<Item = &[T]> 
 pub fn archive_heads<S: Source>(
     source: &mut S,
     retention: Retention,
-    horizon_ms: u64,
+    retention_clock_ms: u64,
     block_bytes: usize,
 ) -> Result<usize, S::Error> {
-    let overdue_ms = overdue_before_ms(retention, horizon_ms);
+    let overdue_ms = overdue_before_ms(retention, retention_clock_ms);
     let Some(step) = source.with_log(|log| log.plan_move(overdue_ms, block_bytes))? else {
         // A step without work has a cost too, so that the caller's loop ends with its budget of bytes.
         return Ok(BLOCK_OVERHEAD);
@@ -117,7 +117,7 @@ pub fn archive_heads<S: Source>(
         let block = source.head_block(*id)?.expect("only a move replaces a block");
         archived.extend(block.heads().map(|(topic, head)| (SmolStr::from(topic), head)));
     }
-    let deleted_to_ms = horizon_ms.saturating_sub(empty_kept_for(retention).as_millis() as u64);
+    let deleted_to_ms = retention_clock_ms.saturating_sub(empty_kept_for(retention).as_millis() as u64);
     source.with_log(|log| BLOCK_OVERHEAD + log.apply_move(step, archived, deleted_to_ms))
 }
 
@@ -153,11 +153,13 @@ impl Archive {
 }
 
 impl StoredLog {
-    /// Whether archived heads are overdue for deletion at `horizon_ms`, so that the hand has to go round
-    /// although memory is not short.
+    /// Whether archived heads are overdue for deletion at `retention_clock_ms`, so that the hand has to go
+    /// round although memory is not short.
     #[must_use]
-    pub fn has_obsolete_heads(&self, retention: Retention, horizon_ms: u64) -> bool {
-        self.archive.oldest_empty_ms.is_some_and(|time_ms| time_ms < overdue_before_ms(retention, horizon_ms))
+    pub fn has_obsolete_heads(&self, retention: Retention, retention_clock_ms: u64) -> bool {
+        self.archive
+            .oldest_empty_ms
+            .is_some_and(|time_ms| time_ms < overdue_before_ms(retention, retention_clock_ms))
     }
 
     /// Advances the hand, and decides what to do in the range that it has passed. Returns `None` if that is

@@ -32,7 +32,7 @@ enum Step {
         percent: u64,
         source: usize,
     },
-    Sweep {
+    Compaction {
         replica: usize,
     },
     /// Unless the replica leads, it is replaced by one without damage that has this percentage of the
@@ -54,7 +54,7 @@ fn any_step() -> impl Strategy<Value = Step> {
         2 => (replica(), 0..100u64).prop_map(|(replica, percent)| Step::GiveUp { replica, percent }),
         3 => (replica(), 0..100u64, replica())
             .prop_map(|(replica, percent, source)| Step::Repair { replica, percent, source }),
-        1 => replica().prop_map(|replica| Step::Sweep { replica }),
+        1 => replica().prop_map(|replica| Step::Compaction { replica }),
         3 => (replica(), prop_oneof![Just(0), 0..100u64])
             .prop_map(|(replica, percent)| Step::Replace { replica, percent }),
         1 => replica().prop_map(|replica| Step::Lead { replica }),
@@ -90,7 +90,7 @@ impl Partition {
             Step::Publish { topic } => self.publish(topic),
             Step::GiveUp { replica, percent } => self.give_up(replica, percent),
             Step::Repair { replica, percent, source } => self.repair(replica, percent, source),
-            Step::Sweep { replica } => self.sweep(replica),
+            Step::Compaction { replica } => self.compact(replica),
             Step::Replace { replica, .. } if replica == self.leader => {}
             Step::Replace { replica, percent } => self.replace(replica, percent),
             Step::Lead { replica } => self.lead(replica),
@@ -134,12 +134,12 @@ impl Partition {
         }
     }
 
-    /// A step of a sweep ends at each block that lacks totals.
-    fn sweep(&mut self, replica: usize) {
+    /// A step of a compaction ends at each block that lacks totals.
+    fn compact(&mut self, replica: usize) {
         let disk = &mut self.disks[replica];
-        disk.sweep(START_MS);
-        while disk.log.is_sweeping() {
-            disk.sweep(START_MS);
+        disk.compact(START_MS);
+        while disk.log.is_compacting() {
+            disk.compact(START_MS);
         }
     }
 

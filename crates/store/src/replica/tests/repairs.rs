@@ -316,19 +316,19 @@ fn repaired_message_with_qos_0_does_not_displace_the_message_before_it() {
     }
     repair_as_first_of_its_topic(&mut replicas, Offset(3));
 
-    replicas.apply(&[Event::Flush, Event::Sweep]);
+    replicas.apply(&[Event::Flush, Event::Compaction]);
     assert_eq!(read_first_topic(&mut replicas)[0], Offset(1));
 }
 
 #[test]
-fn sweep_continues_a_long_search_for_the_predecessor() {
+fn compaction_continues_a_long_search_for_the_predecessor() {
     let topics = [vec![0], vec![1; BLOCKS_READ_MAX + 10], vec![0]].concat();
     let mut replicas = replicas_with_a_block_for_each(&topics);
     let last = replicas.end();
     let block = repair_as_first_of_its_topic(&mut replicas, last);
     assert!(block.records().all(|record| record.lacks_totals()));
 
-    replicas.disk.sweep(START_MS);
+    replicas.disk.compact(START_MS);
     let Ok(block) = replicas.disk.block(last);
     let record = block.records().last().unwrap();
     assert_eq!((record.prev, record.totals.messages), (Offset(1), 2));
@@ -340,10 +340,10 @@ fn wrong_predecessor_does_not_hide_the_earlier_messages_of_a_topic() {
     store_with_wrong_predecessor(&mut replicas, Offset(3));
     assert_eq!(read_first_topic(&mut replicas), [Offset(1), Offset(3)]);
 
-    // A sweep has removed the message of the other topic.
-    let mut swept = Block::at(Offset(1));
-    swept.to = Offset(2);
-    replicas.disk.blocks.insert(Offset(2), Arc::new(swept)).unwrap();
+    // A compaction has removed the message of the other topic.
+    let mut compacted = Block::at(Offset(1));
+    compacted.to = Offset(2);
+    replicas.disk.blocks.insert(Offset(2), Arc::new(compacted)).unwrap();
     assert_eq!(read_first_topic(&mut replicas), [Offset(1), Offset(3)]);
 }
 

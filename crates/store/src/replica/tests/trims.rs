@@ -1,8 +1,8 @@
 //! Explores rule D22: the committed log alone decides what a replica retains, and what is gone stays gone.
 //!
 //! The model removes each message at the moment at which it is displaced or too old. A leader and a follower
-//! remove nothing until they sweep. The follower misses any part of the log, and catches up by entries or by
-//! chunks, with a clock that is a year ahead.
+//! remove nothing until they compaction. The follower misses any part of the log, and catches up by entries
+//! or by chunks, with a clock that is a year ahead.
 
 use super::{BODY_BYTES, Disk, PARTITION, START_MS, TICK_MS, any_retention, classes_with, topic_name};
 use multibeam_model::Time;
@@ -53,7 +53,7 @@ enum Event {
 
 #[derive(Clone, Copy, Debug)]
 enum Task {
-    Sweep,
+    Compaction,
     Archive,
     Restart,
 }
@@ -197,7 +197,7 @@ impl Cluster {
                 let disk = if is_leader { &mut self.leader } else { &mut self.follower };
                 disk.flush();
                 match task {
-                    Task::Sweep => disk.sweep(self.wall_ms + if is_leader { 0 } else { YEAR_MS }),
+                    Task::Compaction => disk.compact(self.wall_ms + if is_leader { 0 } else { YEAR_MS }),
                     Task::Archive => disk.archive(2, Limits::default().retention, 0),
                     Task::Restart => disk.restart(),
                 }
@@ -228,7 +228,7 @@ fn retained(disk: &mut Disk, wall_ms: u64) -> Vec<Offset> {
 }
 
 fn any_event() -> impl Strategy<Value = Event> {
-    let task = prop_oneof![Just(Task::Sweep), Just(Task::Archive), Just(Task::Restart)];
+    let task = prop_oneof![Just(Task::Compaction), Just(Task::Archive), Just(Task::Restart)];
     prop_oneof![
         30 => (0..3usize, 0..3usize, any::<bool>())
             .prop_map(|(topic, size, is_at_most_once)| Event::Publish { topic, size, is_at_most_once }),
@@ -281,7 +281,7 @@ fn trims_after_the_last_message_are_known_after_a_restart() {
 }
 
 #[test]
-fn times_to_live_are_checked_again_while_a_sweep_counts_them() {
+fn times_to_live_are_checked_again_while_a_compaction_counts_them() {
     let classes = classes_with(Retention { messages: 10, bytes: 1 << 20, age: None, burst: Duration::ZERO });
     let mut disk = Disk::new(1000);
     let properties = Properties { ttl_ms: 1000, ..Properties::default() };
@@ -290,7 +290,7 @@ fn times_to_live_are_checked_again_while_a_sweep_counts_them() {
         Arc::new(Entry { topic: "a".into(), time_ms: START_MS, properties, ..Entry::default() }),
     );
     disk.flush();
-    assert!(disk.log.begin_sweep_if_due(START_MS, &disk.sweep_limits()));
+    assert!(disk.log.begin_compaction_if_due(START_MS, &disk.compaction_limits()));
     assert!(disk.next_trim(&classes, Clock { now: Time(0), wall_ms: START_MS }).next_ms.is_some());
 }
 

@@ -4,7 +4,7 @@
 use super::{HttpClient, place};
 use crate::clients::workload::publisher::Draft;
 use crate::history::{End, Period, PublishId, What};
-use crate::oracles::Excuse;
+use crate::oracles::Anomaly;
 use crate::plan::ADMIN_PORT;
 use hyper::Request;
 use multibeam_wire::ErrorCode;
@@ -66,7 +66,7 @@ fn record(client: &HttpClient, draft: &Draft, results: &[&Value], is_only_attemp
     }
     let period = Period::until(shared.time_us());
     let has_moved =
-        |topic: &usize| Excuse::TopicLeft { topic: *topic, partition: None, period }.applies(shared.facts());
+        |topic: &usize| Anomaly::TopicLeft { topic: *topic, partition: None, period }.applies(shared.facts());
     // A retry with the same key has to be able to store what earlier attempts have not, unless topics change
     // their partitions.
     if let Some(passed) = results.iter().find(|result| result["number"] == ErrorCode::NumberPassed as u16)

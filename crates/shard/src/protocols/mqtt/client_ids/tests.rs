@@ -130,13 +130,13 @@ impl Model {
         turn.work = 0;
         ids.receive(topics, turn);
         // Without a pending timer, a shard would sleep.
-        while ids.news.is_empty() && ids.wake(turn).is_due(turn.now) {
+        while ids.session_event.is_empty() && ids.wake(turn).is_due(turn.now) {
             ids.advance(topics, turn, |_| UserKey(0));
         }
         ids.invariants();
-        while let Some((id, news)) = self.shards[at].ids.poll_news() {
-            self.has_fallen_back |= news == News::NeedsRecord;
-            if matches!(news, News::Claimed { .. }) {
+        while let Some((id, session_event)) = self.shards[at].ids.poll_event() {
+            self.has_fallen_back |= session_event == SessionEvent::NeedsRecord;
+            if matches!(session_event, SessionEvent::Claimed { .. }) {
                 self.open.insert(id.slot)
             } else {
                 self.open.remove(&id.slot)

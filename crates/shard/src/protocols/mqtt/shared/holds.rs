@@ -5,7 +5,9 @@
 
 use crate::protocols::mqtt::store::WILL_GRACE;
 use multibeam_broker::groups::is_hold_topic;
-use multibeam_broker::records::{ClaimId, Content, Holder, News, Owner, Payer, Record, Records, Urgency};
+use multibeam_broker::records::{
+    ClaimEvent, ClaimId, Content, Holder, Owner, Payer, Record, Records, Urgency,
+};
 use multibeam_broker::services::ServiceContext;
 use multibeam_broker::services::orphans::Rules;
 use multibeam_broker::services::topics::ServiceTopics;
@@ -163,8 +165,8 @@ impl Holds {
             self.claim(member, context.turn);
         }
         self.records.advance(context);
-        while let Some((claim, news)) = self.records.poll_news() {
-            self.handle_news(claim, news, now);
+        while let Some((claim, claim_event)) = self.records.poll_event() {
+            self.handle_event(claim, claim_event, now);
         }
     }
 
@@ -178,19 +180,19 @@ impl Holds {
 
     /// Handles what has happened to a claim. Only the first success or refusal becomes a result for the
     /// connection. A hold that is lost later is claimed again without its connection knowing.
-    fn handle_news(&mut self, claim: ClaimId, news: News, now: Time) {
+    fn handle_event(&mut self, claim: ClaimId, claim_event: ClaimEvent, now: Time) {
         let member = self.records.holder(claim).expect("a claim with news exists").member;
         let wanted = member.and_then(|member| self.wanted.get_mut(&member));
-        let result = match news {
+        let result = match claim_event {
             // The hold was only claimed to be renewed, which its release does.
-            News::Opened(_) if member.is_none() => {
+            ClaimEvent::Opened(_) if member.is_none() => {
                 return self.records.close(claim, Urgency::Background, |_| {});
             }
-            News::Opened(_) => Ok(()),
-            News::Refused(code) => Err(code),
+            ClaimEvent::Opened(_) => Ok(()),
+            ClaimEvent::Refused(code) => Err(code),
             // A write shows whether another connection has taken the hold.
-            News::Wanted => return self.records.verify(claim),
-            News::Done => {
+            ClaimEvent::Wanted => return self.records.verify(claim),
+            ClaimEvent::Done => {
                 self.records.remove(claim);
                 // The claim was lost or refused while its member still needs the hold.
                 if let Some((member, wanted)) = member.zip(wanted) {
@@ -202,14 +204,14 @@ impl Holds {
             }
             // A claim that has lost its record ends with `Done`, which is handled above. An adopted one
             // closes the record by itself, and the rest does not concern holds.
-            News::Adopted
-            | News::Taken
-            | News::Saved(_)
-            | News::Outrun
-            | News::Lost
-            | News::Published
-            | News::Dropped
-            | News::Cancelled => return,
+            ClaimEvent::Adopted
+            | ClaimEvent::Taken
+            | ClaimEvent::Saved(_)
+            | ClaimEvent::Outrun
+            | ClaimEvent::Lost
+            | ClaimEvent::Published
+            | ClaimEvent::Dropped
+            | ClaimEvent::Cancelled => return,
         };
         let waiting = wanted.and_then(|wanted| wanted.waiting.take());
         self.results.extend(waiting.map(|connection| (connection, result)));

@@ -5,7 +5,7 @@
 
 use super::record::{SessionKey, SessionRecord, Will};
 use super::{Ending, Request, WILL_GRACE};
-use crate::protocols::mqtt::news::Resumed;
+use crate::protocols::mqtt::session_event::Resumed;
 use multibeam_broker::records::{Holder, Owner, Record};
 use multibeam_broker::services::orphans::Rules;
 use multibeam_broker::services::topics::Message;

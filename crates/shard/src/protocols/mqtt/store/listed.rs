@@ -1,5 +1,5 @@
 //! Reads a stored session without owning it: [`list_session`] for an operator, and [`session_cursors`] for a
-//! census.
+//! backlog scan.
 
 use super::holder::StoredSession;
 use super::record::{SessionKey, SessionRecord};

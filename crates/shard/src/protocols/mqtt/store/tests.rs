@@ -7,7 +7,7 @@ use multibeam_broker::records::model::{
     ADOPTER, Application, Steps, Stored, USERS, World, after_close, after_writes,
     check_membership_is_renewed, explore, sample,
 };
-use multibeam_broker::records::{Holder, News};
+use multibeam_broker::records::{ClaimEvent, Holder};
 use multibeam_broker::services::topics::Message;
 use multibeam_model::{ConnectionId, Time};
 use multibeam_wire::{ErrorCode, Generation, Outcome};
@@ -86,17 +86,24 @@ impl Application for Sessions {
         steps.add(world.holder(at).will_at.is_some(), |world| world.claim(at).holder_mut().will_at = None);
     }
 
-    fn handle_news(world: &mut World<Self>, at: usize, news: News) {
-        match news {
-            News::Opened(_) => accept(world, at),
-            News::Saved(version) => {
+    fn handle_event(world: &mut World<Self>, at: usize, claim_event: ClaimEvent) {
+        match claim_event {
+            ClaimEvent::Opened(_) => accept(world, at),
+            ClaimEvent::Saved(version) => {
                 let confirmed = &mut world.application.confirmed;
                 if version > 0 && !confirmed.contains(&(at as u8)) {
                     confirmed.push(at as u8);
                 }
             }
-            News::Wanted | News::Outrun | News::Lost | News::Refused(_) => close(world, at, true),
-            News::Adopted | News::Taken | News::Published | News::Dropped | News::Cancelled | News::Done => {}
+            ClaimEvent::Wanted | ClaimEvent::Outrun | ClaimEvent::Lost | ClaimEvent::Refused(_) => {
+                close(world, at, true)
+            }
+            ClaimEvent::Adopted
+            | ClaimEvent::Taken
+            | ClaimEvent::Published
+            | ClaimEvent::Dropped
+            | ClaimEvent::Cancelled
+            | ClaimEvent::Done => {}
         }
     }
 
@@ -213,7 +220,7 @@ const CHANGED: PublishRefusal = PublishRefusal { code: ErrorCode::ValueChanged, 
 fn claim_that_may_have_been_replaced_does_not_take_the_record_back() {
     let unknown = PublishRefusal { code: ErrorCode::Offline, outcome: Outcome::Unknown };
     let session = Sessions::new(SCENARIOS[0]).holder(0);
-    assert_eq!(after_writes(session, &[Err(unknown), Err(CHANGED)]), (true, Some(News::Outrun)));
+    assert_eq!(after_writes(session, &[Err(unknown), Err(CHANGED)]), (true, Some(ClaimEvent::Outrun)));
 }
 
 #[test]
@@ -224,9 +231,9 @@ fn will_waits_until_there_is_capacity_for_it() {
         let ending = Ending { state: None, expiry_s: 60, will_after: Some(Duration::ZERO) };
         let full = Err(PublishRefusal { code, outcome: Outcome::NotStored });
         // The first write marks the will as due.
-        let news =
+        let claim_event =
             after_close(session, |session| session.close(ending, Time(0)), &[stored, full, full, stored]);
-        assert_eq!(news, [News::Published], "{code:?}");
+        assert_eq!(claim_event, [ClaimEvent::Published], "{code:?}");
     }
 }
 
@@ -236,13 +243,16 @@ fn will_does_not_wait_for_capacity_for_ever() {
     let ending = Ending { state: None, expiry_s: 60, will_after: Some(Duration::ZERO) };
     let full = Err(PublishRefusal { code: ErrorCode::ValuesFull, outcome: Outcome::NotStored });
     let results: Vec<_> = std::iter::once(Ok(Generation(1))).chain([full; 3_600]).collect();
-    assert_eq!(after_close(session, |session| session.close(ending, Time(0)), &results), [News::Dropped]);
+    assert_eq!(
+        after_close(session, |session| session.close(ending, Time(0)), &results),
+        [ClaimEvent::Dropped]
+    );
 }
 
 #[test]
 fn owner_whose_record_has_changed_does_not_report_a_takeover() {
     let session = Sessions::new(SCENARIOS[0]).holder(0);
-    assert_eq!(after_writes(session, &[Ok(Generation(1)), Err(CHANGED)]), (true, Some(News::Lost)));
+    assert_eq!(after_writes(session, &[Ok(Generation(1)), Err(CHANGED)]), (true, Some(ClaimEvent::Lost)));
 }
 
 #[test]

@@ -50,7 +50,7 @@ fn small_publish_overtakes_the_large_ones_of_another_user_but_not_its_own() {
         results(&nodes)
     };
     let expected = vec![(1, 1, Some(1)), (2, 1, Some(2)), (1, 2, Some(3)), (1, 3, Some(4)), (1, 4, Some(5))];
-    check(history, &expected, Mutation::IntakeUnlimited);
+    check(history, &expected, Mutation::PublishQueueUnlimited);
 }
 
 #[test]

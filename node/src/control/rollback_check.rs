@@ -1,5 +1,5 @@
-//! Acts on what peers know about this node ([`Standing`]), and stores the numbers of durable writes that they
-//! report.
+//! Acts on what peers know about this node ([`RollbackCheck`]), and stores the numbers of durable writes that
+//! they report.
 //!
 //! Disk id and incarnation are fixed for the life of a process. To change them, the node notes that in its
 //! store and starts again.
@@ -10,7 +10,7 @@ use crate::control::lease::Lease;
 use crate::control::requests;
 use crate::peer::hex;
 use crate::platform::Platform;
-use multibeam_cluster::{OwnState, Standing, Witness};
+use multibeam_cluster::{OwnState, RollbackCheck, WriteCounters};
 use multibeam_consensus::{Store, StoreError};
 use multibeam_wire::link::{ClusterId, Incarnation, LinkWelcome};
 use std::cell::{Cell, RefCell};
@@ -34,21 +34,21 @@ enum Withdrawal {
 }
 
 /// Whether this node may still take part in its cluster, and what it knows about the disks of the others.
-pub(super) struct OwnStanding<P: Platform> {
+pub(super) struct OwnRollbackCheck<P: Platform> {
     base: Rc<Base<P>>,
     lease: Rc<Lease<P>>,
-    witness: RefCell<Witness>,
+    write_counters: RefCell<WriteCounters>,
     withdrawal: Cell<Option<Withdrawal>>,
     /// The highest feature level that this node has seen in the metadata.
     feature_level: Cell<u16>,
 }
 
-impl<P: Platform> OwnStanding<P> {
+impl<P: Platform> OwnRollbackCheck<P> {
     /// Reads what earlier processes have stored. If one has learned that the cluster was recovered without
     /// this node, the agent gives up its lease for good.
     pub(super) fn load(base: &Rc<Base<P>>, lease: &Rc<Lease<P>>) -> Result<Self, IdentityError> {
-        let stored = base.store.property(identity::WITNESS)?;
-        let witness = stored.and_then(|bytes| requests::decode(&bytes)).unwrap_or_default();
+        let stored = base.store.property(identity::WRITE_COUNTERS)?;
+        let write_counters = stored.and_then(|bytes| requests::decode(&bytes)).unwrap_or_default();
         let successor = identity::superseded_by(&base.store)?;
         if let Some(cluster) = successor {
             base.agent.borrow_mut().sign_off();
@@ -57,33 +57,33 @@ impl<P: Platform> OwnStanding<P> {
         Ok(Self {
             base: Rc::clone(base),
             lease: Rc::clone(lease),
-            witness: RefCell::new(witness),
+            write_counters: RefCell::new(write_counters),
             withdrawal: Cell::new(successor.map(Withdrawal::Superseded)),
             feature_level: Cell::new(identity::stored_feature_level(&base.store)?),
         })
     }
 
-    /// Saves the *witness* whenever it has changed, if this node is a voter. The witness is the highest
-    /// number of disk writes that each peer has reported. A peer that later has fewer was rolled back to an
-    /// earlier state of its disk, and saving the numbers lets this node notice that even after its own
+    /// Saves the *write counters* whenever it has changed, if this node is a voter. The write counters is the
+    /// highest number of disk writes that each peer has reported. A peer that later has fewer was rolled back
+    /// to an earlier state of its disk, and saving the numbers lets this node notice that even after its own
     /// restart.
     ///
     /// Runs as long as the node, and stops the node if a write fails.
-    pub(super) async fn store_witness(self: Rc<Self>) {
-        let mut stored = self.witness.borrow().clone();
+    pub(super) async fn store_write_counters(self: Rc<Self>) {
+        let mut stored = self.write_counters.borrow().clone();
         loop {
             self.base
                 .platform
                 .sleep(self.base.now().next_multiple(STORE_INTERVAL).since(self.base.now()))
                 .await;
-            if !self.is_voter() || *self.witness.borrow() == stored {
+            if !self.is_voter() || *self.write_counters.borrow() == stored {
                 continue;
             }
-            stored.clone_from(&self.witness.borrow());
+            stored.clone_from(&self.write_counters.borrow());
             let bytes = requests::encode(&stored);
             // A hint takes only one sync. Damage to the file can undo it without notice, so no guarantee may
             // depend on it.
-            let put = move |store: &Store| store.put_hint(identity::WITNESS, &bytes);
+            let put = move |store: &Store| store.put_hint(identity::WRITE_COUNTERS, &bytes);
             let began = self.base.now();
             if let Err(error) = self.base.store.in_background(put).await {
                 return self.base.fail(error.to_string());
@@ -113,9 +113,9 @@ impl<P: Platform> OwnStanding<P> {
         let store = &self.base.store;
         let node = self.base.id();
         let peer = hex(welcome.identity.node.0);
-        match self.standing(welcome, address) {
-            Standing::Unchanged => return Ok(true),
-            Standing::RolledBack => {
+        match self.rollback_check(welcome, address) {
+            RollbackCheck::Unchanged => return Ok(true),
+            RollbackCheck::RolledBack => {
                 tracing::warn!(
                     %node,
                     %peer,
@@ -129,10 +129,10 @@ impl<P: Platform> OwnStanding<P> {
             }
             // The cluster remembers this node with another disk, and with an incarnation that is at least as
             // high as the present one.
-            Standing::IncarnationTooLow(highest) => self.restart_above(highest, process_outputs)?,
+            RollbackCheck::IncarnationTooLow(highest) => self.restart_above(highest, process_outputs)?,
             // The cluster was recovered with this node, which keeps its messages. The connection still ends,
             // because its handshake has named the old cluster id.
-            Standing::Survivor(cluster) => {
+            RollbackCheck::Survivor(cluster) => {
                 identity::store_recovered(store, cluster)?;
                 self.base.enter_cluster(cluster);
                 let cluster = format!("{:032x}", cluster.0);
@@ -140,7 +140,7 @@ impl<P: Platform> OwnStanding<P> {
             }
             // The cluster was recovered without this node, which has no vote. It restarts with an empty
             // consensus store and a new disk id.
-            Standing::LeftOut(cluster) => {
+            RollbackCheck::LeftOut(cluster) => {
                 tracing::info!(
                     %node,
                     %peer,
@@ -150,7 +150,7 @@ impl<P: Platform> OwnStanding<P> {
             }
             // The cluster was recovered without this voter. Its disk may have changes that the recovered
             // cluster lacks, so only an operator may give it up.
-            Standing::Superseded(cluster) => {
+            RollbackCheck::Superseded(cluster) => {
                 self.withdraw(Withdrawal::Superseded(cluster), process_outputs);
                 identity::store_superseded(store, cluster)?;
                 tracing::error!(%node, %peer, "{}", superseded(cluster));
@@ -160,7 +160,7 @@ impl<P: Platform> OwnStanding<P> {
     }
 
     /// What the LINK_WELCOME from `address` means for this node. One from an untrusted peer changes nothing.
-    fn standing(&self, welcome: &LinkWelcome, address: &str) -> Standing {
+    fn rollback_check(&self, welcome: &LinkWelcome, address: &str) -> RollbackCheck {
         let agent = self.base.agent.borrow();
         let metadata = agent.metadata();
         // Without TLS, any process can have itself dialled.
@@ -174,7 +174,7 @@ impl<P: Platform> OwnStanding<P> {
             is_voter: self.is_voter(),
             has_lease: self.lease.until() > self.base.now(),
         };
-        if is_trusted { Standing::of(&own, welcome) } else { Standing::Unchanged }
+        if is_trusted { RollbackCheck::of(&own, welcome) } else { RollbackCheck::Unchanged }
     }
 
     /// Acts on a new epoch of the metadata: notes its feature level, and restarts the node if the metadata
@@ -184,7 +184,7 @@ impl<P: Platform> OwnStanding<P> {
     pub(super) fn handle_metadata(&self, process_outputs: impl FnOnce()) {
         self.handle_feature_level(self.base.metadata().feature_level());
         let own = self.base.agent.borrow().handshake_identity();
-        let highest = Standing::blocking_incarnation(&own, &self.base.metadata());
+        let highest = RollbackCheck::blocking_incarnation(&own, &self.base.metadata());
         if let Some(highest) = highest.filter(|_| !self.is_withdrawn()) {
             // An error has stopped the node already.
             _ = self.restart_above(highest, process_outputs);
@@ -275,8 +275,8 @@ impl<P: Platform> OwnStanding<P> {
     }
 
     /// The numbers of durable writes that other nodes have reported. The links keep them current.
-    pub(super) const fn witness(&self) -> &RefCell<Witness> {
-        &self.witness
+    pub(super) const fn write_counters(&self) -> &RefCell<WriteCounters> {
+        &self.write_counters
     }
 }
 

@@ -1,27 +1,27 @@
-//! [`Waypoints`]: where the pages of a topic's backlog end.
+//! [`SeekIndex`]: where the pages of a topic's backlog end.
 //!
 //! Each record names only the one before it in its topic. The first page of a backlog therefore has to follow
-//! all its records back from the head. It leaves a waypoint for each later page, so that reading the backlog
-//! takes linear time. Waypoints are only a cache.
+//! all its records back from the head. It leaves a seek point for each later page, so that reading the
+//! backlog takes linear time. Seek points are only a cache.
 
 use multibeam_wire::Offset;
 use smol_str::SmolStr;
 use std::collections::{BTreeSet, VecDeque};
 
-/// The topics of a replica that have waypoints. A filter follows up to half as many.
+/// The topics of a replica that have seek points. A filter follows up to half as many.
 const TOPICS_MAX: usize = 32;
 
-/// The waypoints of a replica, which is enough for backlogs of 256 MiB with the default size of pages.
-const WAYPOINTS_MAX: usize = 4096;
+/// The seek points of a replica, which is enough for backlogs of 256 MiB with the default size of pages.
+const SEEK_POINTS_MAX: usize = 4096;
 
 #[derive(Debug, Default)]
-pub(super) struct Waypoints {
+pub(super) struct SeekIndex {
     /// Offsets of records of the topics that were read last, oldest topic first.
     topics: VecDeque<(SmolStr, BTreeSet<Offset>)>,
 }
 
-impl Waypoints {
-    /// The first waypoint of a topic after an offset.
+impl SeekIndex {
+    /// The first seek point of a topic after an offset.
     pub(super) fn next(&self, topic: &str, after: Offset) -> Option<Offset> {
         let (_, offsets) = self.topics.iter().find(|(name, _)| name == topic)?;
         offsets.range(Offset(after.0 + 1)..).next().copied()
@@ -39,7 +39,7 @@ impl Waypoints {
             bytes += size;
             ends.extend((bytes >= page_bytes).then_some(*offset));
         }
-        // A backlog of less than two pages is cheap to follow again, so it must not displace the waypoints
+        // A backlog of less than two pages is cheap to follow again, so it must not displace the seek points
         // of a long one.
         if ends.len() < 2 {
             return;
@@ -48,13 +48,13 @@ impl Waypoints {
         let index = self.topics.iter().position(|(name, _)| name == topic);
         let earlier = index.and_then(|index| self.topics.remove(index));
         let mut offsets = earlier.map(|(_, offsets)| offsets).unwrap_or_default();
-        if offsets.len() + ends.len() > WAYPOINTS_MAX {
+        if offsets.len() + ends.len() > SEEK_POINTS_MAX {
             offsets.clear();
         }
         offsets.extend(ends);
         self.topics.push_back((topic.clone(), offsets));
         while self.topics.len() > TOPICS_MAX
-            || self.topics.iter().map(|(_, offsets)| offsets.len()).sum::<usize>() > WAYPOINTS_MAX
+            || self.topics.iter().map(|(_, offsets)| offsets.len()).sum::<usize>() > SEEK_POINTS_MAX
         {
             self.topics.pop_front();
         }

@@ -1,5 +1,5 @@
-//! [`Proof`]: a leader that has just started compares its log with those of other replicas before it leads
-//! (D8).
+//! [`Validation`]: a leader that has just started compares its log with those of other replicas before it
+//! leads (D8).
 //!
 //! Its disk may have gone back to an earlier state, as after a restore from a snapshot of the volume. Each
 //! acknowledged message is on `min_in_sync` disks, so asking `min_in_sync` − 1 others finds a replica that
@@ -23,12 +23,12 @@ struct Answer {
 
 /// See the module's documentation.
 #[derive(Debug, Default)]
-pub(crate) struct Proof {
+pub(crate) struct Validation {
     /// The latest answer of each node.
     answers: Vec<Answer>,
 }
 
-impl Proof {
+impl Validation {
     pub(crate) fn add_answer(&mut self, from: Replica, is_ahead: bool) {
         self.answers.retain(|answer| answer.replica.node != from.node);
         self.answers.push(Answer { replica: from, is_ahead });
@@ -48,7 +48,7 @@ impl Proof {
 
     /// Whether enough replicas have no more than the leader, and no member has more.
     pub(crate) fn is_complete(&self, record: &PartitionInfo) -> bool {
-        if mutations::on(Mutation::LeadsUnproven) {
+        if mutations::on(Mutation::LeadsUnvalidated) {
             return true;
         }
         // Replicas that are lost for good will never answer, so the leader does not wait for them.

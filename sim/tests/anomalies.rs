@@ -1,7 +1,7 @@
-//! The table of excuses in the documents is the one in the code, and each excuse cites a sentence that the
-//! guarantees have.
+//! The table of allowed anomalies in the documents is the one in the code, and each allowed anomaly cites a
+//! sentence that the guarantees have.
 
-use multibeam_sim::oracles::Excuse;
+use multibeam_sim::oracles::Anomaly;
 use std::fmt::Write as _;
 
 const SIMULATION: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/internals/simulation.md");
@@ -13,19 +13,19 @@ const HEAD: &str = "| Excuse | Oracles | In production plans | Anomaly and fact 
     | --- | --- | --- | --- | --- |\n";
 
 #[test]
-fn each_excuse_cites_the_guarantees() {
+fn each_anomaly_cites_the_guarantees() {
     let guarantees = GUARANTEES.map(|page| std::fs::read_to_string(page).unwrap()).concat();
     let guarantees = guarantees.split_whitespace().collect::<Vec<_>>().join(" ");
-    for kind in Excuse::KINDS {
+    for kind in Anomaly::KINDS {
         assert!(guarantees.contains(kind.permitted_by), "the guarantees lack the sentence of {}", kind.name);
     }
 }
 
 /// With the environment variable `UPDATE_DOCUMENTS`, it writes the table.
 #[test]
-fn table_of_excuses_matches_the_code() {
+fn table_of_anomalies_matches_the_code() {
     let mut rows = String::new();
-    for kind in Excuse::KINDS {
+    for kind in Anomaly::KINDS {
         let in_production = if kind.in_production { "yes" } else { "no" };
         writeln!(
             rows,
@@ -43,6 +43,6 @@ fn table_of_excuses_matches_the_code() {
     if std::env::var_os("UPDATE_DOCUMENTS").is_some() {
         std::fs::write(SIMULATION, [before, HEAD, &rows, after].concat()).unwrap();
     } else {
-        assert!(written == rows, "the table of excuses is out of date; run `just docs`");
+        assert!(written == rows, "the table of allowed anomalies is out of date; run `just docs`");
     }
 }

@@ -1,11 +1,11 @@
-//! Excuses: the only cases in which an oracle accepts what looks like a violation.
+//! Allowed anomalies: the only cases in which an oracle accepts what looks like a violation.
 //!
-//! An [`Excuse`] describes an anomaly with its scope and its time. It applies only if the simulator has
+//! An [`Anomaly`] describes an anomaly with its scope and its time. It applies only if the simulator has
 //! recorded a [`Fact`] that explains this very anomaly. Each kind cites the sentence of the guarantees that
 //! permits it, and a test generates the table in `docs/internals/simulation.md` from this file.
 //!
-//! Do not add an excuse, or a sentence to the guarantees, to let a seed pass. Fix the server, or add the plan
-//! to `sim/known-failures`.
+//! Do not add an allowed anomaly, or a sentence to the guarantees, to let a seed pass. Fix the server, or add
+//! the plan to `sim/known-failures`.
 
 use crate::history::{Fact, Facts, Period};
 use multibeam_model::Replica;
@@ -18,9 +18,9 @@ pub const SERVED_WITHIN_MS: u64 = 10_000;
 /// votes were on their way.
 pub const REMOVAL_DELAY_MAX_US: u64 = 5_000_000;
 
-/// What the documents say about one kind of excuse.
+/// What the documents say about one kind of allowed anomaly.
 #[derive(Clone, Copy, Debug)]
-pub struct ExcuseKind {
+pub struct AnomalyKind {
     pub name: &'static str,
     /// The lines of its description.
     description: &'static [&'static str],
@@ -32,15 +32,15 @@ pub struct ExcuseKind {
     pub permitted_by: &'static str,
 }
 
-impl ExcuseKind {
+impl AnomalyKind {
     #[must_use]
     pub fn description(&self) -> String {
         self.description.concat().trim().to_owned()
     }
 }
 
-/// Defines [`Excuse`] and the list of its kinds together, so that neither can lack an entry.
-macro_rules! excuses {
+/// Defines [`Anomaly`] and the list of its kinds together, so that neither can lack an entry.
+macro_rules! anomalies {
     ($(
         $(#[doc = $doc:literal])+
         $name:ident { $($field:ident: $type:ty),* },
@@ -48,12 +48,12 @@ macro_rules! excuses {
     )*) => {
         /// An anomaly that a fact may explain.
         #[derive(Clone, Copy, Debug)]
-        pub enum Excuse {
+        pub enum Anomaly {
             $($(#[doc = $doc])+ $name { $($field: $type),* },)*
         }
 
-        impl Excuse {
-            pub const KINDS: &[ExcuseKind] = &[$(ExcuseKind {
+        impl Anomaly {
+            pub const KINDS: &[AnomalyKind] = &[$(AnomalyKind {
                 name: stringify!($name),
                 description: &[$($doc),+],
                 oracles: $oracles,
@@ -70,7 +70,7 @@ macro_rules! excuses {
     };
 }
 
-excuses! {
+anomalies! {
     /// A replica in memory is lost, because its process has ended.
     ProcessEnded { process: Replica },
     oracles: "P1", in_production: true,
@@ -108,7 +108,7 @@ excuses! {
     permitted_by: "A change of the topic classes can remove a partition, and the cursor of a filter then \
         drops its position in that partition.";
 
-    /// A cursor lacks a partition, because that partition was removed. It excuses no gap.
+    /// A cursor lacks a partition, because that partition was removed. It allowed anomalies no gap.
     PartitionRemoved { partition: u32, period: Period },
     oracles: "P4", in_production: false,
     permitted_by: "A change of the topic classes can remove a partition, and the cursor of a filter then \
@@ -259,7 +259,7 @@ excuses! {
         connection is unanswered.";
 }
 
-impl Excuse {
+impl Anomaly {
     /// Whether a fact explains the anomaly. Each success is counted, so ask only after you have found an
     /// anomaly.
     #[must_use]
@@ -350,7 +350,7 @@ impl Excuse {
     }
 }
 
-/// Whether [`Excuse::NodeDisturbed`] would apply, without counting that as a use.
+/// Whether [`Anomaly::NodeDisturbed`] would apply, without counting that as a use.
 #[must_use]
 pub fn is_disturbed(facts: &Facts, node: usize, at_us: u64) -> bool {
     let period = Period::new(at_us.saturating_sub(REMOVAL_DELAY_MAX_US), at_us);
@@ -409,10 +409,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn excuse_needs_a_fact_about_its_partition_in_its_period() {
+    fn anomaly_needs_a_fact_about_its_partition_in_its_period() {
         let facts = Facts::default();
         facts.record(Fact::MessageBudgetFull { partition: 1 }, Period::at(100));
-        let applies = |partition, period| Excuse::BudgetFull { partition, period }.applies(&facts);
+        let applies = |partition, period| Anomaly::BudgetFull { partition, period }.applies(&facts);
         assert!(!applies(2, Period::until(200)));
         assert!(!applies(1, Period::until(99)));
         assert!(!applies(1, Period::since(101)));
@@ -428,7 +428,7 @@ mod tests {
         facts.record(ended(5, true), Period::at(0));
         facts.record(ended(8, false), Period::at(0));
         let applies = |first, again| {
-            Excuse::ContinuedWithCopy { partition: 1, first: Generation(first), again: Generation(again) }
+            Anomaly::ContinuedWithCopy { partition: 1, first: Generation(first), again: Generation(again) }
                 .applies(&facts)
         };
         assert!(applies(4, 5));

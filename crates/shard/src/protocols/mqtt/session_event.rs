@@ -1,4 +1,4 @@
-//! [`News`]: what a connection is told about its session.
+//! [`SessionEvent`]: what a connection is told about its session.
 
 use multibeam_wire::ErrorCode;
 
@@ -11,7 +11,7 @@ pub(super) struct Resumed {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum News {
+pub(crate) enum SessionEvent {
     /// The connection owns its session.
     Claimed {
         /// The same number for all connections of the session.

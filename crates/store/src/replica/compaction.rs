@@ -1,10 +1,11 @@
-//! Sweeps: remove the records that are no longer retained, and so free their space.
+//! Compactions: remove the records that are no longer retained, and so free their space.
 //!
-//! A sweep goes through the blocks from the oldest on, a few at a time. One for age ends at the first message
-//! that is young enough. A complete one runs when about half of the records have been displaced by newer ones
-//! and may no longer be young, when about half have outlived their time to live, and once a week to find
-//! damaged blocks. One also runs after a change of the classes has moved topics away, and after a repair that
-//! could not derive the totals of its records. A crowded store sweeps sooner, see [`super::shortening`].
+//! A compaction goes through the blocks from the oldest on, a few at a time. One for age ends at the first
+//! message that is young enough. A complete one runs when about half of the records have been displaced by
+//! newer ones and may no longer be young, when about half have outlived their time to live, and once a week
+//! to find damaged blocks. One also runs after a change of the classes has moved topics away, and after a
+//! repair that could not derive the totals of its records. A crowded store compactions sooner, see
+//! [`super::shortening`].
 //!
 //! What is retained follows from the *trims*, which the leader appends to the log. A record is *displaced*
 //! when later messages of its topic fill the limits, but stays as *surplus* while it is young, that is,
@@ -25,19 +26,19 @@ use multibeam_wire::Offset;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A sweep for age waits until the oldest record is this part of the age overdue, so that it has something to
-/// do.
+/// A compaction for age waits until the oldest record is this part of the age overdue, so that it has
+/// something to do.
 pub(super) const AGE_SLACK_PART: u32 = 16;
 
-/// A sweep for few expired records waits for this long after the last complete one.
+/// A compaction for few expired records waits for this long after the last complete one.
 const EXPIRY_INTERVAL: Duration = Duration::from_mins(1);
 
 /// Obsolete records are kept for one day, so that subscribers and other nodes see them.
 const OBSOLETE_AFTER_MS: u64 = 86_400_000;
 
-/// Sizes and times of sweeps.
+/// Sizes and times of compactions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SweepLimits {
+pub struct CompactionLimits {
     pub block_bytes: usize,
     /// Bytes of blocks that one step reads. It keeps at most half as many in new blocks.
     pub step_bytes: usize,
@@ -49,14 +50,14 @@ pub struct SweepLimits {
     pub purge_interval: Duration,
 }
 
-/// A sweep in progress.
+/// A compaction in progress.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Sweep {
+pub(super) struct Compaction {
     /// The blocks up to here are done.
     reached: Offset,
     /// It goes on at least up to here, where the messages that were too old at its beginning end.
     aged_to: Offset,
-    /// Set for a complete sweep: the last offset that was flushed when it began.
+    /// Set for a complete compaction: the last offset that was flushed when it began.
     complete_to: Option<Offset>,
     /// The time of the first record that it has left.
     oldest_ms: Option<u64>,
@@ -64,15 +65,15 @@ pub(super) struct Sweep {
     moved_version: Option<u32>,
 }
 
-/// The block that a sweep has reached.
+/// The block that a compaction has reached.
 struct NextBlock {
     block: Arc<Block>,
     /// The stored block lacks some totals, and this is a copy with those that could be derived.
     is_copy: bool,
 }
 
-impl Sweep {
-    /// Reads the next block. A complete sweep also derives the totals that are still unknown.
+impl Compaction {
+    /// Reads the next block. A complete compaction also derives the totals that are still unknown.
     fn next_block<S: Source>(&self, source: &mut S) -> Result<NextBlock, S::Error> {
         let block = source.block(Offset(self.reached.0 + 1))?;
         if self.complete_to.is_some() && block.records().any(|record| record.lacks_totals()) {
@@ -105,26 +106,27 @@ fn is_obsolete(record: &Record<'_>, wall_ms: u64) -> bool {
 }
 
 impl StoredLog {
-    /// Whether a sweep is in progress.
+    /// Whether a compaction is in progress.
     #[must_use]
-    pub const fn is_sweeping(&self) -> bool {
-        self.sweep.is_some()
+    pub const fn is_compacting(&self) -> bool {
+        self.compaction.is_some()
     }
 
-    /// Makes sure that a complete sweep soon reads the offsets `from + 1..=to`, also after a restart.
-    pub(super) fn request_sweep_of(&mut self, from: Offset, to: Offset) {
-        // A complete sweep continues if these offsets are still ahead of it, so that it does not restart for
-        // each damaged block. Any other sweep is cancelled, because its end would clear the request.
-        let gets_there =
-            |sweep: &Sweep| sweep.reached <= from && sweep.complete_to.is_some_and(|end| end >= to);
-        self.sweep = self.sweep.filter(gets_there);
-        self.header.sweeps.is_unfinished = true;
+    /// Makes sure that a complete compaction soon reads the offsets `from + 1..=to`, also after a restart.
+    pub(super) fn request_compaction_of(&mut self, from: Offset, to: Offset) {
+        // A complete compaction continues if these offsets are still ahead of it, so that it does not restart
+        // for each damaged block. Any other compaction is cancelled, because its end would clear the request.
+        let gets_there = |compaction: &Compaction| {
+            compaction.reached <= from && compaction.complete_to.is_some_and(|end| end >= to)
+        };
+        self.compaction = self.compaction.filter(gets_there);
+        self.header.compactions.is_unfinished = true;
     }
 
-    /// Begins a sweep if one is due at the time `wall_ms`. Returns whether one is in progress.
+    /// Begins a compaction if one is due at the time `wall_ms`. Returns whether one is in progress.
     ///
-    /// The time only decides when a sweep pays. Which messages it removes follows from the trims.
-    pub fn begin_sweep_if_due(&mut self, wall_ms: u64, limits: &SweepLimits) -> bool {
+    /// The time only decides when a compaction pays. Which messages it removes follows from the trims.
+    pub fn begin_compaction_if_due(&mut self, wall_ms: u64, limits: &CompactionLimits) -> bool {
         let flushed_to = self.unflushed.start();
         let moved_version = self.droppable_version();
         let trim = self.header.trims.present;
@@ -132,83 +134,84 @@ impl StoredLog {
         let class_limits = self.header.early_trim.unwrap_or(trim).limits;
         let retention = class_limits.retention;
         let part = self.gauge.worthwhile_part();
-        let sweeps = &mut self.header.sweeps;
-        if self.sweep.is_some() {
+        let compactions = &mut self.header.compactions;
+        if self.compaction.is_some() {
             return true;
         }
-        // Sweeps only rewrite blocks that are in the file.
+        // Compactions only rewrite blocks that are in the file.
         if flushed_to == Offset(0) {
             return false;
         }
         // A new replica has nothing to check, so its first interval begins now.
-        let (checked_ms, applied_limits) = *sweeps.complete.get_or_insert((wall_ms, class_limits));
-        let interval = if sweeps.purged_to.is_some() { limits.purge_interval } else { limits.check_interval };
+        let (checked_ms, applied_limits) = *compactions.complete.get_or_insert((wall_ms, class_limits));
+        let interval =
+            if compactions.purged_to.is_some() { limits.purge_interval } else { limits.check_interval };
         let since_checked = Duration::from_millis(wall_ms.saturating_sub(checked_ms));
         // Displaced records stay while they are young, unless their topic has more than a burst may have.
         let may_remove_displaced = retention.burst.is_zero()
-            || (since_checked >= retention.burst * 2 / part && trim.burst_to > sweeps.burst_to)
-            || sweeps.displaced_bytes >= sweeps.surplus_bytes.max(BURST_BYTES_MAX.into());
-        let displaced_bytes = sweeps.displaced_bytes + sweeps.surplus_bytes;
+            || (since_checked >= retention.burst * 2 / part && trim.burst_to > compactions.burst_to)
+            || compactions.displaced_bytes >= compactions.surplus_bytes.max(BURST_BYTES_MAX.into());
+        let displaced_bytes = compactions.displaced_bytes + compactions.surplus_bytes;
         let expired_bytes = self.header.expiring.expired_bytes(wall_ms.min(trim.time_ms));
-        let have_expired = expired_bytes > sweeps.bytes / 2
+        let have_expired = expired_bytes > compactions.bytes / 2
             && (expired_bytes >= limits.displaced_bytes_min || since_checked >= EXPIRY_INTERVAL);
-        // A complete sweep reads all blocks, so for the sake of space it waits until it can free about half
-        // of them.
+        // A complete compaction reads all blocks, so for the sake of space it waits until it can free about
+        // half of them.
         let is_complete = have_expired
-            || sweeps.is_unfinished
+            || compactions.is_unfinished
             || moved_version.is_some()
             || (may_remove_displaced
-                && displaced_bytes >= limits.displaced_bytes_min.max(sweeps.bytes / u64::from(part)))
+                && displaced_bytes >= limits.displaced_bytes_min.max(compactions.bytes / u64::from(part)))
             || self.gauge.is_measure_due
             || class_limits != applied_limits
             || since_checked >= interval;
-        // A sweep for age is cheap, because it only reads the oldest blocks.
+        // A compaction for age is cheap, because it only reads the oldest blocks.
         let aged_to = trim.aged_to.min(flushed_to);
         let overdue_ms = retention.age.map_or(0, |age| (age + age / AGE_SLACK_PART).as_millis() as u64);
         let is_overdue = |time_ms: u64| time_ms.saturating_add(overdue_ms) <= wall_ms.max(trim.time_ms);
-        let has_aged = aged_to > sweeps.aged_to && sweeps.oldest_ms.is_some_and(is_overdue);
+        let has_aged = aged_to > compactions.aged_to && compactions.oldest_ms.is_some_and(is_overdue);
         if is_complete {
-            sweeps.complete = Some((wall_ms, class_limits));
+            compactions.complete = Some((wall_ms, class_limits));
             self.gauge.begin_measure(trim.limits);
-            sweeps.burst_to = trim.burst_to;
+            compactions.burst_to = trim.burst_to;
             // The estimates are reset here, so after a restart only this flag shows that work is left.
-            sweeps.is_unfinished = true;
-            sweeps.displaced_bytes = 0;
-            sweeps.surplus_bytes = 0;
-            // The sweep counts the flushed records again.
+            compactions.is_unfinished = true;
+            compactions.displaced_bytes = 0;
+            compactions.surplus_bytes = 0;
+            // The compaction counts the flushed records again.
             self.header.expiring = Expiring::default();
             for block in self.unflushed.sealed.iter().map(Arc::as_ref).chain([&self.unflushed.open]) {
                 block.records().for_each(|record| self.header.expiring.add(&record));
             }
-            // Purged messages that are not flushed yet are left for the next sweep.
-            sweeps.purged_to.take_if(|to| *to <= flushed_to);
+            // Purged messages that are not flushed yet are left for the next compaction.
+            compactions.purged_to.take_if(|to| *to <= flushed_to);
         }
-        let sweep = Sweep {
+        let compaction = Compaction {
             reached: Offset(0),
             aged_to,
             complete_to: is_complete.then_some(flushed_to),
             oldest_ms: None,
             moved_version,
         };
-        self.sweep = (is_complete || has_aged).then_some(sweep);
-        self.sweep.is_some()
+        self.compaction = (is_complete || has_aged).then_some(compaction);
+        self.compaction.is_some()
     }
 
     /// Decides for each record of a block whether it stays. For the others, it raises the log start offset of
     /// their topic, and frees the share of their user. It also counts the remaining records for the estimates
-    /// of a complete sweep. `fetched` has the archived heads of its topics. Ages are measured at
-    /// `horizon_ms`, and removals are dated with `wall_ms`.
+    /// of a complete compaction. `fetched` has the archived heads of its topics. Ages are measured at
+    /// `retention_clock_ms`, and removals are dated with `wall_ms`.
     fn remove_unretained(
         &mut self,
         block: &Block,
         fetched: &FetchedHeads,
-        horizon_ms: u64,
+        retention_clock_ms: u64,
         wall_ms: u64,
     ) -> Vec<bool> {
         // The rule is taken under the same lock as the heads, because the limits may be raised during a
-        // sweep.
+        // compaction.
         let rule = self.rule();
-        let passed_ms = horizon_ms.min(rule.trims.present.time_ms);
+        let passed_ms = retention_clock_ms.min(rule.trims.present.time_ms);
         let mut stays = Vec::new();
         for record in block.records() {
             let head = self.head(record.topic, fetched);
@@ -223,7 +226,7 @@ impl StoredLog {
             // leader may still discard it (D17). A topic without a head retains nothing.
             let is_retained = residence == Residence::Here
                 && head.is_some_and(|head| rule.retains(head, &record))
-                && !is_obsolete(&record, horizon_ms);
+                && !is_obsolete(&record, retention_clock_ms);
             // Readers follow a topic from record to record, so only its first one can be removed.
             let is_expired = is_retained
                 && record.has_expired(passed_ms)
@@ -241,19 +244,20 @@ impl StoredLog {
                 let removal = if is_expired || is_spent { Removal::Expired } else { Removal::Evicted };
                 self.raise_start(record.topic, record.offset, wall_ms, removal);
             }
-            let is_complete = self.sweep.is_some_and(|sweep| sweep.complete_to.is_some());
+            let is_complete = self.compaction.is_some_and(|compaction| compaction.complete_to.is_some());
             if is_complete && is_retained && !record.has_expired(passed_ms) {
                 self.header.expiring.add(&record);
             }
             if is_complete && is_retained && head.is_some_and(|head| !rule.fits(head, &record)) {
-                self.header.sweeps.surplus_bytes += record.share_bytes();
+                self.header.compactions.surplus_bytes += record.share_bytes();
             }
             if let Some(head) = head.filter(|_| is_complete && is_retained) {
                 self.gauge.measure(&rule, head, &record);
             }
             // A search by time can no longer read the times of these records, so the last one is remembered.
             if record.offset <= rule.trims.present.aged_to {
-                self.header.sweeps.aged = (record.offset, record.time_ms).max(self.header.sweeps.aged);
+                self.header.compactions.aged =
+                    (record.offset, record.time_ms).max(self.header.compactions.aged);
             }
             stays.push(is_retained);
         }
@@ -261,34 +265,35 @@ impl StoredLog {
     }
 }
 
-/// Does the next step of the sweep that [`StoredLog::begin_sweep_if_due`] has begun, and adds its result to
-/// `rewrite`. `horizon_ms` is the present time `wall_ms`, as far as the store believes it.
+/// Does the next step of the compaction that [`StoredLog::begin_compaction_if_due`] has begun, and adds its
+/// result to `rewrite`. `retention_clock_ms` is the present time `wall_ms`, as far as the store believes it.
 ///
 /// # Errors
 /// Those of the source. The blocks before the one that could not be read are done, and the next step begins
 /// with that one.
-pub fn sweep<S: Source>(
+pub fn compaction<S: Source>(
     source: &mut S,
-    horizon_ms: u64,
+    retention_clock_ms: u64,
     wall_ms: u64,
-    limits: &SweepLimits,
+    limits: &CompactionLimits,
     rewrite: &mut Rewrite,
 ) -> Result<(), S::Error> {
-    let (sweep, flushed_to) = source.with_log(|log| (log.sweep, log.unflushed.start()))?;
-    let Some(mut sweep) = sweep else { return Ok(()) };
-    let end = sweep.complete_to.unwrap_or(flushed_to);
-    let is_done = |sweep: &Sweep| {
-        // A sweep for age goes on to the first record that stays, whose time tells when the next one is due.
-        let has_passed_old = sweep.reached >= sweep.aged_to && sweep.oldest_ms.is_some();
-        sweep.reached >= end || (sweep.complete_to.is_none() && has_passed_old)
+    let (compaction, flushed_to) = source.with_log(|log| (log.compaction, log.unflushed.start()))?;
+    let Some(mut compaction) = compaction else { return Ok(()) };
+    let end = compaction.complete_to.unwrap_or(flushed_to);
+    let is_done = |compaction: &Compaction| {
+        // A compaction for age goes on to the first record that stays, whose time tells when the next one is
+        // due.
+        let has_passed_old = compaction.reached >= compaction.aged_to && compaction.oldest_ms.is_some();
+        compaction.reached >= end || (compaction.complete_to.is_none() && has_passed_old)
     };
-    let mut kept = Blocks::new(sweep.reached, limits.block_bytes);
+    let mut kept = Blocks::new(compaction.reached, limits.block_bytes);
     let mut read_bytes = 0;
     let mut kept_bytes = 0;
     let mut freed_bytes = 0;
     let mut result = Ok(());
-    while !is_done(&sweep) && read_bytes.max(2 * kept_bytes) < limits.step_bytes {
-        let NextBlock { block, is_copy } = match sweep.next_block(source) {
+    while !is_done(&compaction) && read_bytes.max(2 * kept_bytes) < limits.step_bytes {
+        let NextBlock { block, is_copy } = match compaction.next_block(source) {
             Ok(next) => next,
             Err(error) => {
                 // The heads already reflect the earlier blocks of this step, so their result is still stored
@@ -299,14 +304,15 @@ pub fn sweep<S: Source>(
         };
         let stays = with_heads(source, block.records().map(|record| record.topic), |log, fetched| {
             read_bytes += LOOKUP_BYTES * fetched.len();
-            log.remove_unretained(&block, fetched, horizon_ms, wall_ms)
+            log.remove_unretained(&block, fetched, retention_clock_ms, wall_ms)
         })?;
         let records = block.records().zip(&stays).filter_map(|(record, stays)| stays.then_some(record));
-        // A record from a clock that was ahead does not end a sweep for age. It goes once a later one is too
-        // old.
+        // A record from a clock that was ahead does not end a compaction for age. It goes once a later one is
+        // too old.
         let mut times = records.clone().map(|record| record.time_ms);
-        sweep.oldest_ms = sweep.oldest_ms.or_else(|| times.find(|ms| *ms <= wall_ms + WRONG_LEAD_MS));
-        sweep.reached = block.to;
+        compaction.oldest_ms =
+            compaction.oldest_ms.or_else(|| times.find(|ms| *ms <= wall_ms + WRONG_LEAD_MS));
+        compaction.reached = block.to;
         read_bytes += BLOCK_OVERHEAD + block.bytes();
         // A block that is less than half full is rewritten even if all its records stay, to merge it with its
         // neighbours. An incomplete block is never merged.
@@ -342,18 +348,19 @@ pub fn sweep<S: Source>(
     rewrite.blocks.extend(kept.sealed);
     source.with_log(|log| {
         let header = &mut log.header;
-        let is_done = is_done(&sweep);
-        header.sweeps.bytes = (header.sweeps.bytes + kept_bytes as u64).saturating_sub(freed_bytes as u64);
+        let is_done = is_done(&compaction);
+        header.compactions.bytes =
+            (header.compactions.bytes + kept_bytes as u64).saturating_sub(freed_bytes as u64);
         if is_done {
-            log.gauge.end_measure(header.sweeps.bytes);
-            header.sweeps.is_unfinished = false;
-            header.moved.dropped_version = sweep.moved_version.unwrap_or(header.moved.dropped_version);
-            header.sweeps.aged_to = sweep.aged_to;
+            log.gauge.end_measure(header.compactions.bytes);
+            header.compactions.is_unfinished = false;
+            header.moved.dropped_version = compaction.moved_version.unwrap_or(header.moved.dropped_version);
+            header.compactions.aged_to = compaction.aged_to;
             // If no record has stayed, the oldest one is among the later ones, if there are any.
-            header.sweeps.oldest_ms =
-                sweep.oldest_ms.or((header.commit > sweep.reached).then_some(header.time_ms));
+            header.compactions.oldest_ms =
+                compaction.oldest_ms.or((header.commit > compaction.reached).then_some(header.time_ms));
         }
-        log.sweep = (!is_done).then_some(sweep);
+        log.compaction = (!is_done).then_some(compaction);
         if is_done || freed_bytes > 0 {
             log.mark_changed();
         }

@@ -1,8 +1,8 @@
-//! Standing of a node: whether its disk still fits the cluster, as its peers tell it in each handshake.
+//! Rollback check of a node: whether its disk still fits the cluster, as its peers tell it in each handshake.
 //!
 //! A disk can't tell that it was replaced by an earlier copy of itself. So each node counts the writes that
 //! others rely on, reports the count before anything that depends on them, and its peers remember it
-//! ([`Witness`]).
+//! ([`WriteCounters`]).
 
 use crate::metadata::ClusterMetadata;
 use crate::placement::MEMBERS_MAX;
@@ -17,11 +17,11 @@ const DISKS_MAX: usize = 2 * MEMBERS_MAX;
 
 /// The highest count of writes that each other node has reported for its disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Witness {
+pub struct WriteCounters {
     writes_by_disk: BTreeMap<DiskId, u64>,
 }
 
-impl Witness {
+impl WriteCounters {
     /// Records a count. When the table is full, disks that `metadata` does not know or has given up are
     /// evicted.
     pub fn record(&mut self, disk: DiskId, writes: u64, metadata: &ClusterMetadata) {
@@ -73,7 +73,7 @@ pub struct OwnState<'a> {
 
 /// What a LINK_WELCOME means for the node that gets it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Standing {
+pub enum RollbackCheck {
     /// Nothing; the usual checks decide about the connection.
     Unchanged,
     /// Its disk is an earlier state of one that the cluster knows. It has to start again with an empty one.
@@ -90,7 +90,7 @@ pub enum Standing {
     Superseded(ClusterId),
 }
 
-impl Standing {
+impl RollbackCheck {
     /// Compares what this node knows of itself with what a peer that it has dialled remembers of it.
     #[must_use]
     pub fn of(own: &OwnState<'_>, welcome: &LinkWelcome) -> Self {
@@ -150,12 +150,17 @@ mod tests {
         Identity { feature_level: 1, cluster, node, disk: DISK, incarnation, epoch: Epoch(0) }
     }
 
-    /// The standing of a node with 20 writes.
-    fn standing(theirs: ClusterId, dialler: KnownPeer, is_voter: bool, has_lease: bool) -> Standing {
+    /// The rollback check of a node with 20 writes.
+    fn rollback_check(
+        theirs: ClusterId,
+        dialler: KnownPeer,
+        is_voter: bool,
+        has_lease: bool,
+    ) -> RollbackCheck {
         let own = identity(CLUSTER);
         let metadata = ClusterMetadata::default();
         let own = OwnState { identity: &own, metadata: &metadata, disk_writes: 20, is_voter, has_lease };
-        Standing::of(&own, &LinkWelcome { identity: identity(theirs), disk_writes: 0, dialler })
+        RollbackCheck::of(&own, &LinkWelcome { identity: identity(theirs), disk_writes: 0, dialler })
     }
 
     #[test]
@@ -163,27 +168,31 @@ mod tests {
         let of = |theirs, disk, incarnation, disk_writes| {
             let dialler =
                 KnownPeer { disk, incarnation: Incarnation(incarnation), disk_writes, is_survivor: false };
-            standing(theirs, dialler, true, false)
+            rollback_check(theirs, dialler, true, false)
         };
-        assert_eq!(of(CLUSTER, DISK, 50, 20), Standing::Unchanged);
-        assert_eq!(of(CLUSTER, DISK, 49, 21), Standing::RolledBack);
-        assert_eq!(of(CLUSTER, DISK, 51, 0), Standing::RolledBack);
-        assert_eq!(of(ClusterId::new(5), DISK, 51, 21), Standing::Unchanged, "another cluster has no say");
-        assert_eq!(of(CLUSTER, DiskId(8), 49, 0), Standing::Unchanged);
-        assert_eq!(of(CLUSTER, DiskId(8), 50, 0), Standing::IncarnationTooLow(Incarnation(50)));
+        assert_eq!(of(CLUSTER, DISK, 50, 20), RollbackCheck::Unchanged);
+        assert_eq!(of(CLUSTER, DISK, 49, 21), RollbackCheck::RolledBack);
+        assert_eq!(of(CLUSTER, DISK, 51, 0), RollbackCheck::RolledBack);
+        assert_eq!(
+            of(ClusterId::new(5), DISK, 51, 21),
+            RollbackCheck::Unchanged,
+            "another cluster has no say"
+        );
+        assert_eq!(of(CLUSTER, DiskId(8), 49, 0), RollbackCheck::Unchanged);
+        assert_eq!(of(CLUSTER, DiskId(8), 50, 0), RollbackCheck::IncarnationTooLow(Incarnation(50)));
     }
 
     #[test]
     fn only_survivors_take_their_disks_into_a_recovered_cluster() {
         let later = CLUSTER.recovered(9);
         let of = |is_survivor, is_voter, has_lease| {
-            standing(later, KnownPeer { is_survivor, ..KnownPeer::default() }, is_voter, has_lease)
+            rollback_check(later, KnownPeer { is_survivor, ..KnownPeer::default() }, is_voter, has_lease)
         };
-        assert_eq!([of(true, true, false), of(true, false, false)], [Standing::Survivor(later); 2]);
-        assert_eq!([of(false, true, false), of(true, true, true)], [Standing::Superseded(later); 2]);
+        assert_eq!([of(true, true, false), of(true, false, false)], [RollbackCheck::Survivor(later); 2]);
+        assert_eq!([of(false, true, false), of(true, true, true)], [RollbackCheck::Superseded(later); 2]);
         assert_eq!(
             [of(false, false, false), of(false, false, true)],
-            [Standing::LeftOut(later), Standing::Unchanged]
+            [RollbackCheck::LeftOut(later), RollbackCheck::Unchanged]
         );
         let rival = CLUSTER.recovered(u64::MAX);
         assert!(later.recovered(1).succeeds(CLUSTER));
@@ -192,13 +201,13 @@ mod tests {
     }
 
     #[test]
-    fn witness_keeps_the_highest_count_of_a_limited_number_of_disks() {
-        let mut witness = Witness::default();
+    fn write_counters_keeps_the_highest_count_of_a_limited_number_of_disks() {
+        let mut write_counters = WriteCounters::default();
         let metadata = ClusterMetadata::default();
-        [5, 9, 7].into_iter().for_each(|writes| witness.record(DISK, writes, &metadata));
-        assert_eq!(witness.writes(DISK), 9);
-        (0..1000).for_each(|disk| witness.record(DiskId(disk), 1, &metadata));
-        assert!(witness.writes_by_disk.len() <= DISKS_MAX);
-        assert_eq!(witness.writes(DiskId(999)), 1);
+        [5, 9, 7].into_iter().for_each(|writes| write_counters.record(DISK, writes, &metadata));
+        assert_eq!(write_counters.writes(DISK), 9);
+        (0..1000).for_each(|disk| write_counters.record(DiskId(disk), 1, &metadata));
+        assert!(write_counters.writes_by_disk.len() <= DISKS_MAX);
+        assert_eq!(write_counters.writes(DiskId(999)), 1);
     }
 }

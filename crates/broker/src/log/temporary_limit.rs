@@ -1,5 +1,5 @@
-//! [`Overdraft`]: raises the limits of a shard after a switch, so that the change of the classes evicts no
-//! message and refuses no last value (P16, G9).
+//! [`TemporaryLimit`]: raises the limits of a shard after a switch, so that the change of the classes evicts
+//! no message and refuses no last value (P16, G9).
 //!
 //! A child is often on another shard than its parent. Its shard asks the node for more memory, but gets only
 //! what the other shards give back, and those never give back their own halves. The shard of a parent loses
@@ -27,12 +27,13 @@ const URGENT_INTERVAL: Duration = Duration::from_millis(10);
 /// A review evicts at most one part in this many of what is stored, which bounds its time.
 const STEP_PART: usize = 256;
 
-/// A census protects owed messages up to half of a limit, so a floor is this many times what it protects.
+/// A backlog scan protects owed messages up to half of a limit, so a floor is this many times what it
+/// protects.
 const ROOM_FACTOR: usize = 2;
 
 /// See the module's documentation.
 #[derive(Debug)]
-pub(super) struct Overdraft {
+pub(super) struct TemporaryLimit {
     /// The limits that the node has given this shard.
     granted: StoredBytes,
     messages_floor: usize,
@@ -74,7 +75,7 @@ const fn with_headroom(bytes: usize) -> usize {
     bytes + bytes / HEADROOM_PART
 }
 
-impl Overdraft {
+impl TemporaryLimit {
     const fn floors(&self) -> StoredBytes {
         StoredBytes {
             messages: self.messages_floor,
@@ -116,42 +117,44 @@ impl Logs {
     pub fn set_budgets(&mut self, granted: StoredBytes, borrowable: StoredBytes) {
         self.budgets = granted;
         self.borrowable = borrowable;
-        if let Some(overdraft) = &mut self.overdraft {
-            overdraft.granted = granted;
+        if let Some(temporary_limit) = &mut self.temporary_limit {
+            temporary_limit.granted = granted;
             self.apply_floors();
         }
     }
 
     fn apply_floors(&mut self) {
-        if let Some(overdraft) = &self.overdraft {
-            self.budgets = overdraft.granted.combined(overdraft.floors(), usize::max);
+        if let Some(temporary_limit) = &self.temporary_limit {
+            self.budgets = temporary_limit.granted.combined(temporary_limit.floors(), usize::max);
         }
     }
 
     /// How much is stored beyond what the node has granted. `values` has the last values of all kinds.
     #[inline]
     pub(super) fn overdrawn(&self) -> StoredBytes {
-        self.overdraft.as_ref().map_or_else(StoredBytes::default, |overdraft| self.overdrawn_in(overdraft))
+        self.temporary_limit
+            .as_ref()
+            .map_or_else(StoredBytes::default, |temporary_limit| self.overdrawn_in(temporary_limit))
     }
 
-    fn overdrawn_in(&self, overdraft: &Overdraft) -> StoredBytes {
-        let granted = overdraft.granted;
-        // A replica may have more values than its limit without any split. That is no overdraft.
+    fn overdrawn_in(&self, temporary_limit: &TemporaryLimit) -> StoredBytes {
+        let granted = temporary_limit.granted;
+        // A replica may have more values than its limit without any split. That is no temporary limit.
         let if_raised = |granted, floor| if floor > granted { granted } else { usize::MAX };
         StoredBytes {
             messages: self.pools.bytes().saturating_sub(granted.messages),
             topics: self.idle.bytes().saturating_sub(granted.topics),
-            values: self.values.bytes_beyond(granted.combined(overdraft.floors(), if_raised)),
+            values: self.values.bytes_beyond(granted.combined(temporary_limit.floors(), if_raised)),
             sessions: 0,
         }
     }
 
     /// Called at a switch. The shard keeps its present limits, and adds room for its children. All their
     /// messages may be owed.
-    pub(super) fn begin_overdraft(&mut self) {
+    pub(super) fn begin_temporary_limit(&mut self) {
         let [used, needed] = [self.used(), self.needed()];
-        self.overdraft = Some(Overdraft {
-            granted: self.overdraft.as_ref().map_or(self.budgets, |earlier| earlier.granted),
+        self.temporary_limit = Some(TemporaryLimit {
+            granted: self.temporary_limit.as_ref().map_or(self.budgets, |earlier| earlier.granted),
             messages_floor: self.budgets.messages.saturating_add(ROOM_FACTOR * self.pools.loan_bytes()),
             topics_floor: self.budgets.topics.saturating_add(ROOM_FACTOR * self.idle.loan_bytes()),
             values_floor: ValuesFloor::new(self.budgets.values, used.values, needed.values),
@@ -164,84 +167,86 @@ impl Logs {
 
     /// Raises the floors to what is stored, because the children may have grown since the switch.
     pub(super) fn cover_repayment(&mut self) {
-        if let Some(overdraft) = &mut self.overdraft {
-            overdraft.messages_floor = overdraft.messages_floor.max(self.pools.bytes());
-            overdraft.topics_floor = overdraft.topics_floor.max(self.idle.bytes());
+        if let Some(temporary_limit) = &mut self.temporary_limit {
+            temporary_limit.messages_floor = temporary_limit.messages_floor.max(self.pools.bytes());
+            temporary_limit.topics_floor = temporary_limit.topics_floor.max(self.idle.bytes());
             self.apply_floors();
         }
     }
 
     /// Puts off the next review. After a plan is dropped, its children need time to give their memory back.
     pub(super) fn delay_review(&mut self, until: Time) {
-        if let Some(overdraft) = &mut self.overdraft {
-            overdraft.review_at = until;
+        if let Some(temporary_limit) = &mut self.temporary_limit {
+            temporary_limit.review_at = until;
         }
     }
 
-    pub(super) fn overdraft_wake(&self) -> Wake {
-        Wake::at(self.overdraft.as_ref().map(|overdraft| overdraft.review_at))
+    pub(super) fn temporary_limit_wake(&self) -> Wake {
+        Wake::at(self.temporary_limit.as_ref().map(|temporary_limit| temporary_limit.review_at))
     }
 
-    /// Lowers the floors if a review is due, and ends the overdraft once it is not needed any more.
-    pub(super) fn review_overdraft(&mut self, now: Time) {
-        let Some(mut overdraft) = self.overdraft.take_if(|overdraft| overdraft.review_at <= now) else {
+    /// Lowers the floors if a review is due, and ends the temporary limit once it is not needed any more.
+    pub(super) fn review_temporary_limit(&mut self, now: Time) {
+        let Some(mut temporary_limit) =
+            self.temporary_limit.take_if(|temporary_limit| temporary_limit.review_at <= now)
+        else {
             return self.stop_growth_if_short();
         };
-        let granted = overdraft.granted;
-        let StoredBytes { messages, topics, values, .. } = self.overdrawn_in(&overdraft);
+        let granted = temporary_limit.granted;
+        let StoredBytes { messages, topics, values, .. } = self.overdrawn_in(&temporary_limit);
         let overdrawn = messages + topics + values;
         let is_short = messages + topics > 0 && self.is_loan_short_with(overdrawn);
         // A pending plan is dropped before anything is evicted for lack of a loan.
         let pressure = if is_short && self.classes.plan().is_none() {
             Pressure::Clients
-        } else if overdraft.evictions != self.budget_evictions() {
+        } else if temporary_limit.evictions != self.budget_evictions() {
             Pressure::Traffic
         } else {
             Pressure::None
         };
         let is_repaid = self.loan.is_repaid();
         if is_repaid {
-            let Overdraft { messages_floor, topics_floor, .. } = &mut overdraft;
+            let TemporaryLimit { messages_floor, topics_floor, .. } = &mut temporary_limit;
             *messages_floor = pressure.floor_of(&self.pools, granted.messages).min(*messages_floor);
             *topics_floor = pressure.floor_of(&self.idle, granted.topics).min(*topics_floor);
             let used = self.used();
-            overdraft.values_floor.follow(used.values);
-            overdraft.sessions_floor.follow(used.sessions);
+            temporary_limit.values_floor.follow(used.values);
+            temporary_limit.sessions_floor.follow(used.sessions);
         }
         let is_covered =
-            overdraft.floors().is_within(granted.combined(self.borrowable, usize::saturating_add));
+            temporary_limit.floors().is_within(granted.combined(self.borrowable, usize::saturating_add));
         if is_repaid && is_covered && overdrawn == 0 {
             debug!("the budgets hold all that the change of the classes has moved");
             self.budgets = granted;
             return;
         }
-        overdraft.review_at =
+        temporary_limit.review_at =
             now + if pressure == Pressure::Clients { URGENT_INTERVAL } else { REVIEW_INTERVAL };
-        self.overdraft = Some(overdraft);
+        self.temporary_limit = Some(temporary_limit);
         self.apply_floors();
         self.evict_idle();
         self.keep_within_budget();
         // These evictions must not count as traffic at the next review.
         let evictions = self.budget_evictions();
-        self.overdraft.iter_mut().for_each(|overdraft| overdraft.evictions = evictions);
+        self.temporary_limit.iter_mut().for_each(|temporary_limit| temporary_limit.evictions = evictions);
     }
 
     /// Takes the unused room from a budget that is overdrawn while the loan is short.
     fn stop_growth_if_short(&mut self) {
-        if self.overdraft.is_none() || !self.is_loan_short() {
+        if self.temporary_limit.is_none() || !self.is_loan_short() {
             return;
         }
         let [overdrawn, used] = [self.overdrawn(), self.used()];
-        let Some(overdraft) = &mut self.overdraft else { return };
+        let Some(temporary_limit) = &mut self.temporary_limit else { return };
         if overdrawn.messages > 0 {
-            overdraft.messages_floor = overdraft.messages_floor.min(self.pools.bytes());
+            temporary_limit.messages_floor = temporary_limit.messages_floor.min(self.pools.bytes());
         }
         if overdrawn.topics > 0 {
-            overdraft.topics_floor = overdraft.topics_floor.min(self.idle.bytes());
+            temporary_limit.topics_floor = temporary_limit.topics_floor.min(self.idle.bytes());
         }
         if overdrawn.values > 0 {
-            overdraft.values_floor.bytes = overdraft.values_floor.bytes.min(used.values);
-            overdraft.sessions_floor.bytes = overdraft.sessions_floor.bytes.min(used.sessions);
+            temporary_limit.values_floor.bytes = temporary_limit.values_floor.bytes.min(used.values);
+            temporary_limit.sessions_floor.bytes = temporary_limit.sessions_floor.bytes.min(used.sessions);
         }
         self.apply_floors();
     }

@@ -1,11 +1,11 @@
-//! [`Intake`]: serves users round-robin in the partitions of a home shard, and so at the disk and on the
-//! links to other replicas.
+//! [`PublishQueue`]: serves users round-robin in the partitions of a home shard, and so at the disk and on
+//! the links to other replicas.
 //!
-//! A partition is ordered, so a publish waits for everything that has entered it before. The intake therefore
-//! admits only one *quantum* of a user's expensive messages at a time, in all partitions together. The rest
-//! waits here, in order, and other users overtake it (P11). A message is expensive if it goes to the disk, is
-//! large, or is one of the copies for several keys. A cheap message only waits here to stay in order with
-//! earlier ones of its user in the same partition.
+//! A partition is ordered, so a publish waits for everything that has entered it before. The publish queue
+//! therefore admits only one *quantum* of a user's expensive messages at a time, in all partitions together.
+//! The rest waits here, in order, and other users overtake it (P11). A message is expensive if it goes to the
+//! disk, is large, or is one of the copies for several keys. A cheap message only waits here to stay in order
+//! with earlier ones of its user in the same partition.
 //!
 //! Results usually make room for the next messages. If there are none for some time, the user gets a new
 //! quantum anyway, so that a partition without a leader or a disk with slow syncs does not stop it. That time
@@ -51,7 +51,7 @@ pub(super) struct Entering {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Intake {
+pub(super) struct PublishQueue {
     /// A queue exists while it has publishes that wait or are in progress.
     queues: BTreeMap<QueueId, Queue>,
     /// The queues with waiting publishes, by the time at which the first one leaves.
@@ -73,9 +73,9 @@ struct Queue {
     in_progress_bytes: usize,
     /// When the last expensive publish was admitted.
     admitted_at: Time,
-    /// The time under which the queue is listed in [`Intake::due`].
+    /// The time under which the queue is listed in [`PublishQueue::due`].
     due_at: Option<Time>,
-    /// See [`Intake::flush`].
+    /// See [`PublishQueue::flush`].
     is_flushed: bool,
 }
 
@@ -83,7 +83,8 @@ impl Queue {
     /// Whether a new publish of its user has to wait here.
     fn delays(&self, entering: &Entering) -> bool {
         if entering.is_expensive {
-            let is_used_up = self.used_bytes >= QUANTUM_BYTES && !mutations::on(Mutation::IntakeUnlimited);
+            let is_used_up =
+                self.used_bytes >= QUANTUM_BYTES && !mutations::on(Mutation::PublishQueueUnlimited);
             is_used_up || !self.waiting.is_empty()
         } else {
             // It must not overtake an earlier publish of its user to the same partition.
@@ -99,7 +100,7 @@ impl Queue {
     }
 }
 
-impl Intake {
+impl PublishQueue {
     /// Whether no publish waits here.
     pub(super) fn is_empty(&self) -> bool {
         self.due.is_empty()
@@ -120,9 +121,9 @@ impl Intake {
         Wake::now_if(due_at.is_some_and(|at| at <= now)).min(Wake::at(due_at))
     }
 
-    /// Returns the publish if it may enter its partition at once. Otherwise [`Intake::poll`] returns it
-    /// later. An expensive publish that enters is charged to its user's quantum, until [`Intake::release`] is
-    /// called for it.
+    /// Returns the publish if it may enter its partition at once. Otherwise [`PublishQueue::poll`] returns it
+    /// later. An expensive publish that enters is charged to its user's quantum, until
+    /// [`PublishQueue::release`] is called for it.
     pub(super) fn admit(&mut self, id: QueueId, mut entering: Entering, now: Time) -> Option<Entering> {
         let Some(queue) = self.queues.get_mut(&id).filter(|queue| queue.delays(&entering)) else {
             self.charge(id, &mut entering, now);
@@ -168,7 +169,7 @@ impl Intake {
         all_removed
     }
 
-    /// Lets all publishes of a queue leave with the next calls of [`Intake::poll`].
+    /// Lets all publishes of a queue leave with the next calls of [`PublishQueue::poll`].
     pub(super) fn flush(&mut self, id: QueueId) {
         self.queues.entry(id).and_modify(|queue| queue.is_flushed = true);
         self.schedule(id);
@@ -191,8 +192,8 @@ impl Intake {
         assert_eq!(waiting.map(|entering| entering.publish.entry.bytes()).sum::<usize>(), self.bytes);
         for (id, queue) in &self.queues {
             let is_scheduled = queue.due_at.is_some_and(|at| self.due.contains(&(at, *id)));
-            assert_eq!(is_scheduled, !queue.waiting.is_empty(), "a queue of the intake has no timer");
-            assert!(is_scheduled || queue.in_progress_bytes > 0, "the intake keeps an unused queue");
+            assert_eq!(is_scheduled, !queue.waiting.is_empty(), "a user in the publish queue has no timer");
+            assert!(is_scheduled || queue.in_progress_bytes > 0, "the publish queue keeps an unused queue");
         }
     }
 

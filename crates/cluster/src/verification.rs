@@ -1,8 +1,8 @@
-//! Proof that a peer is the node that it says it is.
+//! Verification that a peer is the node that it says it is.
 //!
 //! With TLS the peer's certificate is enough. Without it, any process that reaches the link port can send the
-//! ids of another node. Then an address is the proof: a node that the cluster knows has to answer at its
-//! address in the metadata or in the configuration, before this node believes what it says on connections
+//! ids of another node. Then an address is the verification: a node that the cluster knows has to answer at
+//! its address in the metadata or in the configuration, before this node believes what it says on connections
 //! that it dialled.
 //!
 //! A process that falsely claimed a very high incarnation could lock the real node out. Without TLS, a node
@@ -31,7 +31,7 @@ pub struct PeerLink<'a> {
 
 /// What shows that a peer is the node that it says it is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Proof {
+pub enum Verification {
     /// The peer has only stated its ids.
     None,
     /// It answered at its address in the metadata. A node that is new to the cluster may choose the address.
@@ -43,10 +43,10 @@ pub enum Proof {
 /// Whether a connection may be used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LinkCheck {
-    Accepted(Proof),
+    Accepted(Verification),
     /// Not before the peer has answered at its address: the cluster knows it with other ids, or in an earlier
     /// incarnation.
-    Unproven,
+    Unverified,
     /// Another process has the peer's node id, and may still answer.
     Contested,
     /// A later incarnation of the peer is known: this connection is a late one of a process that has ended.
@@ -59,57 +59,64 @@ pub(crate) fn check_link(
     existing: Option<&PeerState>,
     metadata: &ClusterMetadata,
 ) -> LinkCheck {
-    let proof = proof_of(link, existing, metadata);
+    let verification = verification_of(link, existing, metadata);
     // A duplicate that was accepted while the member was out of reach must not keep it out.
     let displaces = |existing: &PeerState| {
         let is_elsewhere = !existing.address.is_empty() && existing.address != link.address;
-        proof > Proof::None && is_elsewhere && metadata.address_of(link.peer.disk) == Some(link.address)
+        verification > Verification::None
+            && is_elsewhere
+            && metadata.address_of(link.peer.disk) == Some(link.address)
     };
-    if existing
-        .is_some_and(|existing| outranks(existing, link.peer.incarnation, proof) && !displaces(existing))
-    {
+    if existing.is_some_and(|existing| {
+        outranks(existing, link.peer.incarnation, verification) && !displaces(existing)
+    }) {
         LinkCheck::Obsolete
-    } else if proof > Proof::None || is_plausible(link, existing, metadata) {
-        LinkCheck::Accepted(proof)
+    } else if verification > Verification::None || is_plausible(link, existing, metadata) {
+        LinkCheck::Accepted(verification)
     } else {
-        LinkCheck::Unproven
+        LinkCheck::Unverified
     }
 }
 
 /// How well this connection shows that the peer has the ids that it states.
-fn proof_of(link: &PeerLink<'_>, existing: Option<&PeerState>, metadata: &ClusterMetadata) -> Proof {
+fn verification_of(
+    link: &PeerLink<'_>,
+    existing: Option<&PeerState>,
+    metadata: &ClusterMetadata,
+) -> Verification {
     let Identity { node, disk, .. } = *link.peer;
     if link.certified {
-        return Proof::Trusted;
+        return Verification::Trusted;
     }
     // Any process can listen at an address of its own choice, so that proves nothing about a node that the
     // cluster has at another address.
     if !link.configured && !metadata.expects(node, disk, link.address) {
-        return Proof::None;
+        return Verification::None;
     }
-    // Only a dial shows who is at an address. A peer that has dialled this node keeps the proof of an earlier
-    // dial of the same process.
+    // Only a dial shows who is at an address. A peer that has dialled this node keeps the verification of an
+    // earlier dial of the same process.
     match existing {
-        _ if link.dialled && link.configured => Proof::Trusted,
-        _ if link.dialled => Proof::Address,
-        Some(existing) if existing.is_same_process(link.peer) => existing.proof,
-        Some(_) | None => Proof::None,
+        _ if link.dialled && link.configured => Verification::Trusted,
+        _ if link.dialled => Verification::Address,
+        Some(existing) if existing.is_same_process(link.peer) => existing.verification,
+        Some(_) | None => Verification::None,
     }
 }
 
-/// Whether the recorded state is of a later incarnation, and proven at least as well as `proof`. Without
-/// proof it counts only as long as its connection is open.
-fn outranks(existing: &PeerState, incarnation: Incarnation, proof: Proof) -> bool {
-    let counts = existing.proof > Proof::None || (proof == Proof::None && existing.is_linked());
+/// Whether the recorded state is of a later incarnation, and verified at least as well as `verification`.
+/// Without verification it counts only as long as its connection is open.
+fn outranks(existing: &PeerState, incarnation: Incarnation, verification: Verification) -> bool {
+    let counts = existing.verification > Verification::None
+        || (verification == Verification::None && existing.is_linked());
     incarnation < existing.incarnation && counts
 }
 
-/// Whether a peer without proof contradicts nothing that this node knows.
+/// Whether a peer without verification contradicts nothing that this node knows.
 fn is_plausible(link: &PeerLink<'_>, existing: Option<&PeerState>, metadata: &ClusterMetadata) -> bool {
     let Identity { node, disk, incarnation, .. } = *link.peer;
     let mut listed = metadata.listed(node, disk).peekable();
     if listed.peek().is_none() {
-        return existing.is_none_or(|existing| existing.proof == Proof::None);
+        return existing.is_none_or(|existing| existing.verification == Verification::None);
     }
     listed.any(|listed| listed == ListedNode { node, disk, incarnation, address: link.address })
 }
