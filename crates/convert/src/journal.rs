@@ -58,7 +58,7 @@ pub(crate) struct Mark {
 type Label = (u64, u32, u32);
 
 impl Ring {
-    /// The batches from a mark on. Also returns whether damage may hide further ones.
+    /// The batches from a position on. Also returns whether damage may hide further ones.
     pub(crate) fn read(self, directory: &Path, flushed: Mark) -> Result<(Vec<Batch<5>>, bool)> {
         let file = std::fs::read(directory.join("journal")).context("can't read its file journal")?;
         let sector = |number: u64| -> Option<(Label, &[u8])> {

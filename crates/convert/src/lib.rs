@@ -38,7 +38,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// The records of groups and sessions in one page.
+/// The stored states of groups and sessions in one page.
 const RECORDS_PER_PAGE: usize = 1024;
 
 /// A data directory or a backup.
@@ -169,7 +169,7 @@ impl Conversion {
         source.read(partition, &mut visit).with_context(|| unreadable(path))
     }
 
-    /// The records of groups and sessions in their present form. A record may get another name, and with it
+    /// The stored states of groups and sessions in their present form. One may get another name, and with it
     /// another partition. No cursor refers to these partitions, so they are written anew.
     fn read_records(&self) -> Result<BTreeMap<PartitionId, Vec<Arc<Entry>>>> {
         let Metadata { classes, format, .. } = &self.metadata;

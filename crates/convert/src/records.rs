@@ -1,5 +1,5 @@
-//! The records of consumer groups and MQTT sessions. They get the encoding of version 0.1.0, which all later
-//! versions read.
+//! The stored states of consumer groups and MQTT sessions. They get the encoding of version 0.1.0, which all
+//! later versions read.
 
 use crate::encoding::decode;
 use anyhow::{Context as _, Result};
@@ -9,7 +9,8 @@ use multibeam_wire::Position;
 use serde::{Deserialize, Serialize};
 use smol_str::format_smolstr;
 
-/// A record begins with a tag of 8 bytes, and then names its owner in this many. Zeros mean that it has none.
+/// A stored state begins with a tag of 8 bytes, and then names its owner in this many. Zeros mean that it has
+/// none.
 const OWNER_BYTES: usize = 27;
 
 /// The flags of a progress that has a position and has had a native member.
@@ -68,7 +69,7 @@ struct SessionRecord {
 type Right = (bool, bool, u64, u32, u32, Option<u64>);
 type Will = (Message, u32, Option<Right>, Option<(u32, u64)>, bool);
 
-/// The present records for the last value of an internal topic.
+/// The present stored states for the last value of an internal topic.
 pub(crate) fn convert(value: &Entry, format: u8, classes: &ClassSet) -> Result<Vec<Entry>> {
     let with_body = |body: Vec<u8>| Entry { body: body.into(), ..value.clone() };
     match (format, value.topic.split('.').nth(2)) {
@@ -115,7 +116,7 @@ fn session_of_format_1(body: &[u8]) -> Result<Option<Vec<u8>>> {
 
 fn session_of_format_5(body: &[u8]) -> Result<Vec<u8>> {
     let (prefix, rest) = body.split_at_checked(8 + OWNER_BYTES).context("it is damaged")?;
-    // A node takes a value that is no record for an empty one.
+    // A node takes a value that is no stored state for an empty one.
     let Ok(mut record) = postcard::from_bytes::<SessionRecord>(rest) else { return Ok(body.to_vec()) };
     record.state = session_state(&record.state, |_, gap_end| gap_end, |received| received)?;
     Ok([prefix, &postcard::to_vec(&record)?].concat())

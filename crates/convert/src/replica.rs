@@ -172,7 +172,7 @@ impl Replica {
         Ok(())
     }
 
-    /// Updates the head of its topic, and returns the message with its true predecessor.
+    /// Updates the index entry of its topic, and returns the message with its true predecessor.
     fn add_message(&mut self, message: Retained) -> Retained {
         let Retained { offset, prev, entry } = &message;
         let evicted_to = self.evicted_to.min(Offset(offset.0.saturating_sub(1)));

@@ -1,6 +1,6 @@
 //! [`Ancestors`]: what the log of a partition has in common with its earlier generations (D21).
 //!
-//! A partition begins a new *generation* when it may have lost messages. If that continues with the log of a
+//! A partition begins a new generation when it may have lost messages. If that continues with the log of a
 //! replica, a cursor from an earlier generation stays valid as far as the two logs agree.
 //!
 //! Without ancestors, groups would repeat all retained messages after a restore, and the other replicas would

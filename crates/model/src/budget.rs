@@ -10,8 +10,8 @@
 //! * [`Budget::evictable`] refuses no user. The largest one has to give something up if the limit is
 //!   exceeded.
 //!
-//! A user is *smaller* if the largest one has more than twice as much, so two users never displace each other
-//! in turn. `docs/internals/architecture.md` lists the main budgets.
+//! A user counts as smaller only if the largest one has more than twice as much, so two users never displace
+//! each other in turn. `docs/internals/architecture.md` lists the main budgets.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;

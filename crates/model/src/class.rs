@@ -158,7 +158,7 @@ impl Storage {
 /// Retention limits of a topic. The last message is only evicted because of its age.
 ///
 /// A topic keeps a message that is within `messages` and `bytes`. It also keeps one that is younger than
-/// `burst` and within its last [`BURST_BYTES_MAX`]. Such a message beyond the other two limits is *surplus*.
+/// `burst` and within its last [`BURST_BYTES_MAX`]. Such a message beyond the other two limits is surplus.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
 pub struct Retention {
     /// Number of messages. It is [`ALL_MESSAGES`] in a class on disk that states neither this nor `bytes`.
@@ -202,7 +202,7 @@ pub struct Class {
 /// Maximum number of partitions of a class. Each has a table of producers on its home shard.
 pub const PARTITIONS_MAX: u16 = 1024;
 
-/// Most partitions of all classes together. Each has a record in the metadata, which is sent as a whole to
+/// Most partitions of all classes together. Each has its state in the metadata, which is sent as a whole to
 /// nodes without a vote (about 35 KB for 4,096).
 const ALL_PARTITIONS_MAX: usize = multibeam_wire::limits::PARTITIONS_MAX;
 
@@ -251,13 +251,13 @@ pub fn is_internal(topic: &str) -> bool {
     topic.starts_with("$.")
 }
 
-/// The end of the internal topics whose values are the records of MQTT sessions.
+/// The end of the internal topics whose values are the stored states of MQTT sessions.
 pub const SESSION_SUFFIX: &str = ".session";
 
-/// The same for the patches of these records.
+/// The same for the patches of these states.
 pub const PATCH_SUFFIX: &str = ".patch";
 
-/// Whether a topic has the record of an MQTT session, or its patch.
+/// Whether a topic has the stored state of an MQTT session, or its patch.
 pub fn is_session_record(topic: &str) -> bool {
     is_internal(topic) && (topic.ends_with(SESSION_SUFFIX) || topic.ends_with(PATCH_SUFFIX))
 }

@@ -34,7 +34,7 @@ pub fn is_at_most_once(headers: &[u8]) -> bool {
     !headers.is_empty() && Headers::from_encoded(headers).iter().next() == Some((QOS_HEADER, "0"))
 }
 
-/// Whether a message is *large*, which means that it does not fit into one frame.
+/// Whether a message is too large for one frame.
 #[inline]
 pub const fn exceeds_frame(headers: &[u8], body: &[u8]) -> bool {
     headers.len() + body.len() > BODY_BYTES_MAX
@@ -54,10 +54,10 @@ pub fn condition(tag: Option<NonZeroU64>) -> Vec<u8> {
     headers
 }
 
-/// The header of a record that has changed only by deliveries which nobody acknowledges.
+/// The header of an owned value that has changed only by deliveries which nobody acknowledges.
 const UNSYNCED_HEADER: &str = "$unsynced";
 
-/// Adds the header that lets a standalone node defer the sync of a record (S1).
+/// Adds the header that lets a standalone node defer the sync of an owned value (S1).
 pub fn add_unsynced(headers: &mut Vec<u8>) {
     let existing = std::mem::take(headers);
     Headers::encode(

@@ -8,7 +8,7 @@
 //! | --- | --- |
 //! | [`class`] | topic classes: their patterns, partitions and retention, and the plan of a split |
 //! | [`entry`], [`body`] | a message with its properties |
-//! | [`routes`], [`ancestors`] | what a shard knows of each partition: its leader, in-sync set and generations |
+//! | [`routes`], [`ancestors`] | the leader, in-sync set and generations of each partition |
 //! | [`ids`], [`identity`], [`log_name`] | the names of connections, replicas, users and topic logs |
 //! | [`replica_message`] | what the replicas of a partition send each other |
 //! | [`store`], [`trim`] | what a shard asks of the store, the health of a disk, and retention on disk |

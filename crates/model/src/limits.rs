@@ -23,8 +23,8 @@ pub const EVENT_ID_BYTES_MAX: usize = 4096;
 /// About how many partitions fit into the id of a server-sent event, at four bytes for each.
 pub(crate) const ID_PARTITIONS_MAX: usize = EVENT_ID_BYTES_MAX / 4;
 
-/// The [weight](weight_of) up to which a persistent MQTT session may add subscriptions. Its record then fits
-/// into one frame, with two wills and the packets in flight. A split may make it larger (G9).
+/// The [weight](weight_of) up to which a persistent MQTT session may add subscriptions. Its stored state then
+/// fits into one frame, with two wills and the packets in flight. A split may make it larger (G9).
 pub const SESSION_WEIGHT_MAX: usize = 32 * 1024;
 
 /// The encoded size of a subscription of an MQTT session with this many cursors.

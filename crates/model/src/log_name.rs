@@ -13,8 +13,8 @@ pub struct TopicLogName {
     pub partition: PartitionId,
     /// Whether the log selects its messages from those of topics. That is so for a filter, and for a lane.
     pub filter: bool,
-    /// The part of the matching messages that the log has. Only consumer groups divide a partition into such
-    /// *lanes*.
+    /// The part of the matching messages that the log has. Only consumer groups divide a partition into
+    /// lanes.
     pub lane: Lane,
 }
 

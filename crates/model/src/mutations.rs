@@ -98,8 +98,8 @@ mutations! {
     /// A full node evicts the young topic that it has used last, instead of the oldest one. It tests the
     /// oracle for the order of eviction on a full node (K1).
     NewestEvicted "newest-evicted",
-    /// A backlog scan marks nothing, so a full node evicts what sessions and groups have not read. It tests
-    /// the oracle that unread messages are evicted last (K2).
+    /// A backlog scan sets no retention pins, so a full node evicts what sessions and groups have not read.
+    /// It tests the oracle that unread messages are evicted last (K2).
     OwedNotMarked "owed-not-marked",
     /// A replica that catches up keeps the limits that it had before. It tests the check that in-sync
     /// replicas retain the same messages (K4).
@@ -185,8 +185,8 @@ mutations! {
     /// Members are removed right after the voters have changed. It tests the rule, in the model of leases,
     /// that grants of former voters are awaited.
     TakeoverAfterVoters "takeover-after-voters",
-    /// A partition record is changed whatever its partition_epoch is. It tests the rule, in the model of
-    /// leases, that a partition record is changed by compare-and-set.
+    /// A partition state is changed whatever its partition_epoch is. It tests the rule, in the model of
+    /// leases, that a partition state is changed by compare-and-set.
     CompareAndSetSkipped "compare-and-set-skipped",
     /// A silent member is removed without fencing. It tests the simulator's check for P5, that a partition
     /// has one leader.
@@ -253,7 +253,7 @@ mutations! {
     /// replication, that only synced entries are acknowledged (D1).
     AckBeforeSync "ack-before-sync",
     /// A leader that has just started does not compare its log with those of other replicas. It tests the
-    /// rule, in the model of replication, that a restarted leader proves its log (D8).
+    /// rule, in the model of replication, that a restarted leader validates its log (D8).
     LeadsUnvalidated "leads-unvalidated",
 }
 

@@ -55,8 +55,8 @@ pub struct Replay {
     /// The last offset of the replay.
     pub to: Offset,
     pub kind: ReplayKind,
-    /// Set until the subscription has got its *opening gap*, which tells that earlier messages are gone, or
-    /// is known to need none.
+    /// Set until the subscription has got its opening gap, which tells that earlier messages are gone, or is
+    /// known to need none.
     pub wants_opening_gap: bool,
 }
 

@@ -3,8 +3,7 @@
 //! Messages arrive in order. Those that a replica has not read when the link ends are lost, so a message of
 //! an old link is never read after one of the next link.
 //!
-//! The *tail* of a log is its entries after the commit offset. A *snapshot* is the committed state, which a
-//! replica copies if it lacks entries that have left the leader's tail.
+//! A replica that lacks entries which have left the leader's tail copies a snapshot of the committed state.
 
 use crate::ancestors::Ancestors;
 use crate::entry::{Entry, Ingress, PropertiesRef};
@@ -45,7 +44,7 @@ pub struct Retained<E = Arc<Entry>> {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
 pub struct TopicStart {
     pub topic: SmolStr,
-    /// The offset of its first message, or its head if it has none.
+    /// The offset of its first message, or its end offset if it has none.
     pub listed_at: Offset,
     pub losses: Losses,
 }
@@ -80,7 +79,7 @@ pub const NUMBERS_KEPT_MIN: usize = 4;
 /// up to 20 messages in flight.
 const UNORDERED_KEPT_MIN: usize = 32;
 
-/// The most messages at QoS 2 that may be stored before the record of their session has them.
+/// The most messages at QoS 2 that may be stored before the stored state of their session has them.
 pub const UNORDERED_KEPT_MAX: usize = 512;
 
 /// How many of its numbers a producer keeps while memory is short.
@@ -122,8 +121,8 @@ pub struct SnapshotChunk<E = Arc<Entry>> {
     pub to: Offset,
     /// Sorted by offset.
     pub retained: Vec<Retained<E>>,
-    /// The offsets of those that are owed to a session or a group. The copy may fill a budget before the
-    /// replica's own backlog scan has ended.
+    /// The offsets of those that a session or a group has not acknowledged. The copy may fill a budget before
+    /// the replica's own backlog scan has ended.
     pub owed: Vec<Offset>,
     /// If `evicted_to` is after `from`: the topics in memory that were not evicted, each as the offset of its
     /// last message up to `from`. The replica keeps what it has of them. The list is sorted.
@@ -134,7 +133,7 @@ pub struct SnapshotChunk<E = Arc<Entry>> {
     /// The topics in memory that begin in this chunk and have lost earlier messages, sorted by
     /// `TopicStart::listed_at`.
     pub starts: Vec<TopicStart>,
-    /// Highest head of the topics that were evicted as a whole.
+    /// Highest end offset of the topics that were evicted as a whole.
     pub evicted_to: Offset,
     /// The same for topics that a parent in memory had evicted before it was copied to the disk. No topic
     /// that the store knows lacks a message for that reason. This holds only among the chunks of one replica,
@@ -165,7 +164,7 @@ pub struct SnapshotChunk<E = Arc<Entry>> {
 pub enum ReplicaMessage<E = Arc<Entry>> {
     /// Leader → replica outside of the in-sync set: asks for its commit offset. Answered by `Have`.
     ///
-    /// It has the ancestors of the generation, because the replica may not have that record yet.
+    /// It has the ancestors of the generation, because the replica may not have that partition state yet.
     Ask { generation: Generation, leader_epoch: u64, ancestors: Ancestors },
     /// Replica → leader: it has everything of that generation up to `commit`.
     ///
@@ -188,13 +187,13 @@ pub enum ReplicaMessage<E = Arc<Entry>> {
     Copied { to: Offset, fault: Option<WriteFault> },
     /// Replica → leader: it has accepted a later leader.
     Refused { accepted_epoch: u64 },
-    /// Replica on disk → leader: the record of this `partition_epoch` has no use for it, so it would like to
-    /// delete its messages.
+    /// Replica on disk → leader: the partition state with this `partition_epoch` has no use for it, so it
+    /// would like to delete its messages.
     Leave { partition_epoch: u64 },
     /// Leader → replica: it may delete its messages.
     Drop { leader_epoch: u64 },
-    /// Replica of a parent → leader: in the plan of the record with this `partition_epoch`, the children on
-    /// its node are complete up to `to`, and synced if they are on disk.
+    /// Replica of a parent → leader: in the plan of the partition state with this `partition_epoch`, the
+    /// children on its node are complete up to `to`, and synced if they are on disk.
     Divided { partition_epoch: u64, to: Offset },
 }
 
@@ -242,7 +241,7 @@ impl SnapshotChunk {
     /// The chunk that says in a repair that only these messages have survived after `from` and up to `to`.
     /// They must be in that range, and in ascending order.
     pub fn lost_except(from: Offset, to: Offset, retained: Vec<Retained>) -> Self {
-        // Survivors may skip a lost predecessor. This mark makes the store list the range for their readers.
+        // Survivors may skip a lost predecessor. This flag makes the store list the range for their readers.
         Self { is_incomplete: !retained.is_empty(), retained, ..Self::lost(from, to) }
     }
 

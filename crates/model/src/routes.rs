@@ -15,13 +15,13 @@ use std::sync::Arc;
 /// How far a parent has come in a pending change of the classes, according to its leader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
 pub enum SplitStage {
-    /// Its replicas are filling its children. The record of a partition that is no parent says so too.
+    /// Its replicas are filling its children. The state of a partition that is no parent says so too.
     #[default]
     Copying,
     /// The children have almost caught up on all in-sync replicas.
     Near,
     /// The log ends at this offset, and all in-sync replicas have their children complete up to it. The
-    /// leader appends nothing until the record has changed again (G4).
+    /// leader appends nothing until the partition state has changed again (G4).
     Sealed(Offset),
 }
 
@@ -38,7 +38,7 @@ pub struct SplitInfo {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct PartitionInfo {
     pub generation: Generation,
-    /// Increases with each change of the partition record.
+    /// Increases with each change of the partition state.
     pub partition_epoch: u64,
     /// Identifies the current leadership, and increases with each new one.
     pub leader_epoch: u64,
@@ -54,8 +54,8 @@ pub struct PartitionInfo {
     pub placed: Vec<Replica>,
     /// No publish is acknowledged while the in-sync set is smaller than this.
     pub min_in_sync: usize,
-    /// Whether `min_in_sync` would be higher if the record were written now. The leader then proposes the
-    /// same set again.
+    /// Whether `min_in_sync` would be higher if the partition state were written now. The leader then
+    /// proposes the same set again.
     pub is_outdated: bool,
     /// Whether the partition has had an earlier generation, whose messages are lost.
     pub is_renewed: bool,
@@ -76,7 +76,7 @@ pub struct PartitionInfo {
 }
 
 impl PartitionInfo {
-    /// The stage in its record, which is `Copying` unless it is a parent.
+    /// The stage in its partition state, which is `Copying` unless it is a parent.
     pub fn stage(&self) -> SplitStage {
         self.split.map_or(SplitStage::Copying, |split| split.stage)
     }
@@ -110,10 +110,10 @@ pub struct Membership {
     pub joined: u64,
 }
 
-/// A change of the partition record, for the controller.
+/// A change of the partition state, for the controller.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Proposal {
-    /// The change applies only if the record still has this `partition_epoch`.
+    /// The change applies only if the partition state still has this `partition_epoch`.
     pub if_epoch: u64,
     /// The proposer, or the replica that it hands its leadership to.
     pub leader: NodeId,
@@ -148,7 +148,7 @@ pub struct Routes {
     /// A standalone node admits no clients until it has switched to the classes of its configuration. They
     /// could otherwise get acknowledgements from memory for topics that the operator has put on disk.
     pub awaits_classes: bool,
-    /// Whether all nodes know patches of records, which they do from feature level 2 on.
+    /// Whether all nodes know patches of owned values, which they do from feature level 2 on.
     pub allows_patches: bool,
     partitions: BTreeMap<PartitionId, PartitionInfo>,
     /// Client addresses of other nodes.
@@ -230,7 +230,7 @@ impl Routes {
         self.partitions.get(&id).filter(|record| record.leader.is_some()).map(|record| record.leader_epoch)
     }
 
-    /// The record of a partition in a cluster.
+    /// The state of a partition in a cluster.
     pub fn record(&self, id: PartitionId) -> Option<&PartitionInfo> {
         self.partitions.get(&id)
     }
@@ -245,17 +245,17 @@ impl Routes {
         if offset.0 > 0 { Position { generation: record.generation, offset } } else { position }
     }
 
-    /// The records of all partitions.
+    /// The states of all partitions.
     pub fn iter(&self) -> impl Iterator<Item = (PartitionId, &PartitionInfo)> {
         self.partitions.iter().map(|(id, info)| (*id, info))
     }
 
-    /// Ids of all partitions that have a record.
+    /// Ids of all partitions whose state is known.
     pub fn ids(&self) -> impl Iterator<Item = PartitionId> {
         self.partitions.keys().copied()
     }
 
-    /// The record of a partition. A partition without a record gets a default one, which has no leader.
+    /// The state of a partition. A partition without a state gets a default one, which has no leader.
     #[must_use]
     pub fn partition(&self, id: PartitionId) -> PartitionInfo {
         if let Some(generation) = self.alone {

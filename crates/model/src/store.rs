@@ -163,7 +163,7 @@ pub struct Read {
     pub generation: Generation,
     /// The result has no message after this offset.
     pub end: Offset,
-    /// Limits the work and the size of the result, see [`multibeam_broker::config::ShardConfig::scan_step`].
+    /// Limits the work and the size of the result, see the broker's `ShardConfig::scan_step`.
     pub step: u32,
     pub kind: ReadKind,
 }
@@ -268,8 +268,8 @@ pub struct StoreStatus {
     pub cell_key: CellKey,
     /// The users that have used up their share of the space. Leaders refuse their publishes.
     pub refused_bytes: RefusedUsers,
-    /// A time that has passed by the store's own record, in whole minutes as milliseconds since 1970. A wall
-    /// clock that is wrong for a while hardly moves it.
+    /// A time that has passed by the store's retention clock, in whole minutes as milliseconds since 1970. A
+    /// wall clock that is wrong for a while hardly moves it.
     pub trusted_ms: Option<u64>,
     /// At most one block of each partition.
     pub damaged: BTreeSet<Damage>,
@@ -294,8 +294,8 @@ pub struct RestoredReplica {
     pub tail: VecDeque<Arc<Entry>>,
     /// The process that has closed the store in order while this replica was validated (D18).
     pub closed_by: Option<Incarnation>,
-    /// A salvage has rebuilt its state from the blocks, so it may lack heads and last values that no repair
-    /// brings back. It keeps its log only if it becomes the leader of a new generation (D19).
+    /// A salvage has rebuilt its state from the blocks, so it may lack index entries and last values that no
+    /// repair brings back. It keeps its log only if it becomes the leader of a new generation (D19).
     pub is_rebuilt: bool,
 }
 

@@ -1,4 +1,4 @@
-//! Time of the core: read by the driver and passed as an argument.
+//! Time in the state machines: the driver reads it, and passes it as an argument.
 
 use std::ops::Add;
 use std::time::Duration;

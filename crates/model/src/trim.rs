@@ -30,13 +30,13 @@ pub struct Limits {
     pub shortened: Shortened,
 }
 
-/// Which limits a crowded disk has lowered below those of the class (F3).
+/// Which limits a filling disk has lowered below those of the class (F3).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Shortened {
     #[default]
     No,
     Bytes,
-    /// The age too. The bytes are at their floor.
+    /// The age too. The bytes are at the minimum that [`Floor`] allows.
     Age,
 }
 
@@ -76,7 +76,7 @@ impl Limits {
         Self { retention: class.retain, conflates, floor: class.floor(), shortened: Shortened::No }
     }
 
-    /// These limits of a class, lowered as far as the `other` ones are, and as its floor allows.
+    /// These limits of a class, lowered as far as the `other` ones are, and as its [`Floor`] allows.
     #[inline]
     #[must_use]
     pub fn shortened_like(mut self, other: Self) -> Self {
@@ -95,7 +95,7 @@ impl Limits {
         self
     }
 
-    /// Whether messages with QoS 0 are *spent* after their burst, and no longer retained (F1).
+    /// Whether messages with QoS 0 are no longer retained after their burst (F1).
     pub fn frees_spent(self) -> bool {
         self.floor == Floor::Newest && !self.retention.burst.is_zero()
     }

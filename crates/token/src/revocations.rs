@@ -1,5 +1,5 @@
 //! Revocations: subjects whose tokens up to some time are no longer accepted. They are part of the cluster
-//! metadata. A *removal* is a revocation that applies only to some topics.
+//! metadata. So are removals, which apply only to some topics.
 //!
 //! A revocation is forgotten when its tokens have expired. A longer `lifetime_max` or a clock that is set
 //! back would make them valid again, so the time of the newest forgotten revocation stays, and applies to all

@@ -1,7 +1,8 @@
 //! Works out the partition sets after a change of the classes (G1).
 //!
-//! Each present set is intersected with each new class, which gives *pieces*. A piece stays in its set if it
-//! is all that is left of that set and needs no other partitions. Otherwise it gets a set of children.
+//! Each present set is intersected with each new class, and each intersection is a `Piece`. It stays in its
+//! set if it is all that is left of that set and needs no other partitions. Otherwise it gets a set of
+//! children.
 //!
 //! ```text
 //!  before:  user.*.msg   >
@@ -124,7 +125,7 @@ fn set_for(class: &Class, piece: Piece<'_>, ids: &mut Ids) -> Result<PartitionSe
     // Removing a class must not take its messages off the disk.
     let storage =
         if is_main || class.storage == Storage::Disk { class.storage } else { from.settings.storage };
-    // Nor must it lower their floor.
+    // Nor must it lower their minimum retention.
     let keeps_floor = !is_main && from.settings.refuses_when_full();
     let when_full = if keeps_floor { WhenFull::Refuse } else { class.when_full };
     let on_connect = class.on_connect && is_main;

@@ -1,6 +1,6 @@
-//! The *floor* of a class on disk: what its topics keep however full the disk is (F4).
+//! [`Floor`]: the minimum retention of a class on disk, which its topics keep however full the disk is (F4).
 //!
-//! Above their floors, a filling disk shortens the largest topics. At the floors, it refuses publishes.
+//! A filling disk shortens the largest topics down to that minimum, and then refuses publishes.
 
 use super::{ALL_MESSAGES, Class, RETAIN_BYTES_MAX, Retention, Storage};
 use serde::{Deserialize, Serialize};
@@ -39,7 +39,7 @@ impl WhenFull {
     }
 }
 
-/// See the module's documentation. Bursts and last values belong to every floor.
+/// See the module's documentation. Bursts and last values are always kept.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Floor {
     /// All that the limits of the class allow.

@@ -146,7 +146,7 @@ impl Lane {
         ((stable_hash(bytes) >> 32) % u64::from(self.count)) as u8
     }
 
-    /// A form of constant length for records.
+    /// A form of constant length for the name and the value of a group's stored progress.
     #[must_use]
     pub const fn to_bytes(self) -> [u8; 3] {
         let spread = match self.spread {

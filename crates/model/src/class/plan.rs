@@ -1,9 +1,7 @@
 //! [`Plan`] and [`Switch`]: a change of the classes that moves topics, before and after it takes effect.
 //!
-//! A *parent* is a partition that gives topics away, and its *children* are the new partitions that take
-//! them. The replicas of each parent first copy those topics. Its leader then *seals* it, which means that it
-//! appends nothing more. The last seal is the *switch*, at which the new classes become the present ones
-//! (G3).
+//! The replicas of each parent first copy the topics that its children take. Its leader then seals it, and
+//! appends nothing more. The last seal is the switch, at which the new classes become the present ones (G3).
 
 use super::{Class, ClassId, Layout, PartitionId, PartitionSet, Pattern, SetOrigin};
 use multibeam_wire::Position;

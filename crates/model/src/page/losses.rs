@@ -1,8 +1,7 @@
 //! Losses of a filter: up to which offsets the topics that it matches have evicted messages.
 //!
-//! A page carries them, so that its subscriber can be given a gap with the right reason. A *replay* is the
-//! part of a subscription that reads what was stored before it began. It only counts what was evicted after
-//! its [`Baseline`] as lost.
+//! A page carries them, so that its subscriber can be given a gap with the right reason. A replay only counts
+//! what was evicted after its [`Baseline`] as lost.
 //!
 //! The start `first` is not a cursor at offset 0, because a filter would then get a gap before nearly every
 //! message. After a restart, a new topic in memory looks like a lost one, and gets no opening gap, because a
@@ -99,8 +98,8 @@ impl Losses {
         }
     }
 
-    /// The *opening gap* that stands for these losses, and ends at an offset. It tells a new subscription
-    /// that earlier messages are gone. The subscription has not lost those messages, so they are not counted.
+    /// The opening gap that stands for these losses, and ends at an offset. It tells a new subscription that
+    /// earlier messages are gone. The subscription has not lost those messages, so they are not counted.
     pub(crate) fn into_opening_gap(self, end: Offset) -> Self {
         let moved = |to: Offset| if to > Offset(0) { end } else { to };
         Self {

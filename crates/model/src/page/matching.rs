@@ -1,7 +1,7 @@
 //! Finds the topics that a filter matches in an ordered index of names, and seeks past those that can't
 //! match.
 //!
-//! This is the *skip scan* of databases. It costs the matches of the filter, and about two steps for each
+//! This is the skip scan of databases. It costs the matches of the filter, and about two steps for each
 //! distinct segment under its wildcards.
 
 use multibeam_wire::TopicFilter;
@@ -22,8 +22,7 @@ enum Next {
 
 /// The result of [`list_matches`].
 pub struct Listing<T> {
-    /// `None` if the filter is *wide*: it has so many matches that a scan by offset finds its messages
-    /// sooner.
+    /// `None` if the filter has so many matches that a scan by offset finds its messages sooner.
     pub matches: Option<Vec<T>>,
     /// The number of entries that were read in the index.
     pub examined: usize,
@@ -85,7 +84,7 @@ pub fn next_candidate<'a>(name: &'a str, filter: &'a str) -> Option<Cow<'a, str>
 /// Lists the values of the topics that a filter matches. It examines about `step` entries at most. `seek` is
 /// as for [`scan`].
 ///
-/// A filter is taken to be wide once it has a sixteenth of `step` more matches than it has skipped ranges.
+/// The search gives up once a filter has a sixteenth of `step` more matches than it has skipped ranges.
 pub fn list_matches<Name: AsRef<str>, T, Entries: Iterator<Item = (Name, T)>>(
     seek: impl Fn(&str) -> Entries,
     filter: &str,

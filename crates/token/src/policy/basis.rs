@@ -106,11 +106,11 @@ impl Policy {
         self.asks_backend || self.users.passwords().is_some()
     }
 
-    /// Checks that a client has presented all authentication methods that its listener requires.
+    /// Checks that a client has used all authentication methods that its listener requires.
     ///
-    /// If the listener names none, one authentication method is enough. The exception is a node with both
-    /// client certificates and a password file. Its operator may expect that a device needs both, so only a
-    /// token is enough by itself there.
+    /// If the listener names none, one method is enough. The exception is a node with both client
+    /// certificates and a password file. Its operator may expect that a device needs both, so only a token is
+    /// enough by itself there.
     ///
     /// # Errors
     /// [`TokenError::AuthMethodMissing`].
@@ -132,8 +132,8 @@ impl Policy {
     /// The authorization of a user. It counts as a token that is issued at `wall_ms`.
     ///
     /// # Errors
-    /// The name is not a valid subject or is revoked, or the files have changed since the authentication
-    /// methods were verified.
+    /// The name is not a valid subject or is revoked, or the files have changed since the credentials were
+    /// verified.
     pub fn log_in(
         &self,
         login: UserLogin<'_>,
