@@ -1,4 +1,4 @@
-//! Agent: takes a node's decisions about the cluster; see [`super`].
+//! Agent: takes a node's decisions about the cluster; see the [crate's documentation](crate).
 
 use crate::assignment::Assignment;
 use crate::clocks::Clocks;
@@ -83,7 +83,7 @@ pub enum Output {
     Action(Action),
 }
 
-/// A node's decisions about the cluster; see the documentation of [`super`].
+/// A node's decisions about the cluster; see the [crate's documentation](crate).
 #[derive(Debug)]
 pub struct Agent {
     own: NodeIdentity,
@@ -418,8 +418,8 @@ impl Agent {
     /// A controller asks this voter to fence members. Returns a vote for each. [`Agent::fences`] must be
     /// durable before the answer is sent; the times in it count from `now`.
     ///
-    /// To *fence* a member is to promise that this voter grants it no lease any more, so that it can be
-    /// removed safely.
+    /// With a fencing vote, this voter promises to grant a member no further lease, so that it can be removed
+    /// safely.
     pub fn handle_fence_requests(
         &mut self,
         requests: &[FenceRequest],
@@ -631,7 +631,7 @@ impl Agent {
     }
 
     /// When [`Agent::tick`] is due at the latest: within a quarter of a heartbeat if this voter has peers to
-    /// watch. A later tick means that the process stood still.
+    /// watch. A later tick means that the process was paused.
     #[must_use]
     pub fn next_tick(&mut self, now: Time) -> Time {
         let is_idle = self.peers.is_empty() || !self.raft.voters.contains(self.own.disk);

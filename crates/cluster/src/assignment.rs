@@ -128,7 +128,7 @@ fn awaits_copy(metadata: &ClusterMetadata, partition: PartitionId) -> bool {
 
 /// The in-sync replicas of a partition with the leader first, if a change of the classes is pending and at
 /// least `count` of them are all healthy. Nothing is rebalanced meanwhile: a new replica needs the memory and
-/// the disk that are lent to the children, and each change of a parent's record delays the switch.
+/// the disk that are lent to the children, and each change of a parent's partition state delays the switch.
 fn kept_during_plan(
     metadata: &ClusterMetadata,
     partition: PartitionId,
@@ -261,7 +261,7 @@ impl Layout {
     fn placed(&self, metadata: &ClusterMetadata, partition: PartitionId) -> Vec<Replica> {
         let classes = metadata.classes().filter(|classes| classes.contains(partition));
         let replicas = classes.map_or(1, |classes| classes.class(partition.class).replicas);
-        // A record keeps its `min_in_sync` when the cluster has fewer members again.
+        // A partition keeps its `min_in_sync` when the cluster has fewer members again.
         let recorded = metadata.records().get(&partition).map_or(0, |record| record.min_in_sync);
         let replicas = usize::from(replicas);
         let least = usize::from(metadata.min_in_sync(partition).max(recorded));

@@ -1,8 +1,8 @@
-//! Wall clocks of the voters, and the *agreed time* that follows from them: their median.
+//! Wall clocks of the voters, and their median, on which the cluster agrees as the time.
 //!
 //! Each answer to a heartbeat carries the wall clock of its sender. Everything in the metadata that depends
-//! on the date uses the agreed time: epochs (R13), revocations and the age of ticket keys. So a minority of
-//! wrong clocks, which may include that of the controller, leaves no trace there.
+//! on the date uses that median: epochs (R13), revocations and the age of ticket keys. So a minority of wrong
+//! clocks, which may include that of the controller, leaves no trace there.
 
 use crate::placement::MEMBERS_MAX;
 use multibeam_model::Time;

@@ -8,7 +8,7 @@
 //!  broken links ─► exclusion ─┐
 //!  silent member ─────────────┴► fencing votes of a majority ───┐
 //!  signed off ──────────────────────────────────────────────────┴► Remove ─► no leader: Elect, Renew
-//!  peer connected for `join_debounce` ─► Join                                no record: Create
+//!  peer connected for `join_debounce` ─► Join                                no state: Create
 //!  voter lost, leaving or silent for long ─► learner ─► caught up ─► change of voters
 //! ```
 
@@ -40,8 +40,8 @@ pub use voters::PROMOTE_LAG_MAX;
 use voters::VoterChange;
 pub(crate) use voters::{is_gone, may_stop, stays};
 
-/// Maximum number of operations in a batch. With the longest records they fill half of the size limit of a
-/// batch.
+/// Maximum number of operations in a batch. With the longest partition states they fill half of the size
+/// limit of a batch.
 const OPS_MAX: usize = 256;
 
 /// Interval of fence requests while there is nothing to fence: the answers list open fencing votes.
@@ -184,15 +184,14 @@ impl Controller {
             self.leadership = Some(Term::new(input.raft.term));
             self.partitions.restart_offline();
         }
-        // The replicas of an offline partition may have been waiting to rejoin while this process stood
-        // still.
+        // The replicas of an offline partition may have been waiting to rejoin while this process was paused.
         if stood_still {
             self.partitions.restart_offline();
         }
         self.resign_if_unfit(input, now);
         let Some(leadership) = &mut self.leadership else { return Vec::new() };
-        // This begins to fence the members that are silent or have signed off. To *fence* a member is to
-        // collect the votes of a majority that grant it no further lease.
+        // This begins to fence the members that are silent or have signed off: it collects the votes of a
+        // majority to grant them no further lease.
         leadership.fencing.update(input, self.observed.listening_since, now);
         let fencing = &mut leadership.fencing;
         let members = input.metadata.members();
@@ -295,7 +294,7 @@ impl Controller {
             let earlier = self.last_refusal.filter(|_| !outcome.is_some_and(|outcome| outcome.changed));
             self.last_refusal = refused.map(|(_, refusal)| *refusal).or(earlier);
         }
-        // The next update examines all partition records again, even if the epoch is the same.
+        // The next update examines all partition states again, even if the epoch is the same.
         self.partitions.invalidate();
     }
 
@@ -369,11 +368,11 @@ impl Controller {
 }
 
 impl Observed {
-    /// Updates the observations. Returns whether this process stood still.
+    /// Updates the observations. Returns whether this process was paused, that is, has not run for two
+    /// heartbeats.
     ///
-    /// It *stood still* if it has not run for two heartbeats. `has_broken_links` says whether any member
-    /// reports a broken link. A pause counts as a dropout, which can make a controller resign, only then
-    /// or if no majority is heard.
+    /// `has_broken_links` says whether any member reports a broken link. Only then, or if no majority is
+    /// heard, does a pause count towards the `Dropouts` that make a controller resign.
     fn update(&mut self, input: &ControllerInput<'_>, has_broken_links: bool, now: Time) -> bool {
         let ControllerInput { own, raft, config, .. } = input;
         let stood_still = now.since(std::mem::replace(&mut self.updated_at, now)) >= config.heartbeat * 2;

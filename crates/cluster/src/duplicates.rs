@@ -1,11 +1,10 @@
 //! Duplicates of a node: a second process with its name or a copy of its disk must not disturb a first one
 //! that still answers.
 //!
-//! The process that the metadata lists for a node is the *incumbent*, and any other one with its node id is a
-//! *claimant*. A claimant is usually the same node after a restart, so it is accepted as soon as the
-//! incumbent's address leads to it, or to no node at all.
+//! A process with the node id of another one that the metadata lists is usually the same node after a
+//! restart. So it is accepted as soon as the listed address leads to it, or to no node at all.
 //!
-//! A claimant with another disk and another address also waits until an operator has removed the incumbent,
+//! A process with another disk and another address also waits until an operator has removed the listed one,
 //! or until that has been away for `replace_after_ms`. Otherwise a copied configuration would win at the next
 //! restart of the original. A copy of a disk that arrives while its original is down cannot be told from a
 //! node that has moved.
@@ -22,7 +21,7 @@ use multibeam_wire::link::Identity;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Claim {
     Accepted,
-    /// Not before the incumbent's address has been dialled, and has not led to the incumbent.
+    /// Not before the address in the metadata has been dialled, and has not led to the listed process.
     Contested,
     Refused(RefusedPeer),
 }
@@ -37,10 +36,10 @@ pub(crate) fn incumbent<'a>(metadata: &'a ClusterMetadata, peer: &Identity) -> O
     (!is_renamed || listed.disk == peer.disk).then_some(listed)
 }
 
-/// Decides whether the peer of `link` may act as the node that it names. It is refused if the incumbent still
-/// answers at another address, or if it shares only the name with an incumbent that is expected back. It is
-/// contested while the incumbent may still run. `agreed_ms` is the median of the voters' wall clocks, if that
-/// is known.
+/// Decides whether the peer of `link` may act as the node that it names. It is refused if the process that
+/// the metadata lists still answers at another address, or if it shares only the name with a listed process
+/// that is expected back. It is contested while the listed process may still run. `agreed_ms` is the median
+/// of the voters' wall clocks, if that is known.
 pub(crate) fn check_claim(
     link: &PeerLink<'_>,
     input: &ControllerInput<'_>,
@@ -54,7 +53,7 @@ pub(crate) fn check_claim(
     let is_incumbent = (listed.disk, listed.incarnation) == (peer.disk, peer.incarnation);
     let has_same_address = listed.address == link.address;
     let was_accepted = input.peers.get(peer.disk).is_some_and(|state| state.is_same_process(peer));
-    // If this node has dialled the incumbent's address and found the peer there, the incumbent no longer runs
+    // If this node has dialled the listed address and found the peer there, the listed process no longer runs
     // at that address.
     if is_incumbent
         || (has_same_address && link.dialled)
@@ -62,7 +61,7 @@ pub(crate) fn check_claim(
     {
         return Claim::Accepted;
     }
-    // `other.dialled` means that this node's own control connection to the incumbent is open.
+    // `other.dialled` means that this node's own control connection to the listed process is open.
     if let Some(other) = input.peers.get(listed.disk).filter(|other| other.dialled) {
         // A restarted node may arrive before the end of its earlier connection is noticed.
         let answers = other.is_watched() && input.peers.contact(other, now) == Contact::Alive;
@@ -81,10 +80,10 @@ pub(crate) fn check_claim(
     if was_accepted || link.is_address_vacated { Claim::Accepted } else { Claim::Contested }
 }
 
-/// Whether the incumbent may only be restarting. A copy of its configuration would otherwise take its place
-/// then.
+/// Whether the listed process may only be restarting. A copy of its configuration would otherwise take its
+/// place then.
 fn is_expected_back(peer: &Identity, input: &ControllerInput<'_>, agreed_ms: Option<u64>) -> bool {
-    // A peer with later metadata may have replaced the incumbent while this node was down.
+    // A peer with later metadata may have replaced the listed process while this node was down.
     if peer.epoch.0 > input.metadata.epoch() {
         return false;
     }

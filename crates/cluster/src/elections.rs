@@ -3,7 +3,7 @@
 //! The timers of openraft are not used. They take a leader that waits for its disk for a dead one, and
 //! without a pre-vote a voter that was cut off deposes a leader that all others hear. Instead, each answer to
 //! a heartbeat says whether its sender leads or hears a leader, and how long its log is. That is the pre-vote
-//! of section 9.6 of Ongaro's dissertation (*Consensus: Bridging Theory and Practice*): a voter stands only
+//! of section 9.6 of Ongaro's dissertation ("Consensus: Bridging Theory and Practice"): a voter stands only
 //! if a majority hears no leader and would vote for it.
 //!
 //! One term can have two successive leaders, because openraft orders leaders by term and then by disk id. A

@@ -1,8 +1,7 @@
 //! Control plane of a node: liveness of peers, leases, fencing, elections, and the controller.
 //!
 //! **Owns** the [`metadata`] that all nodes agree on, and each node's view of the others. **May use**
-//! `model`.
-//! **Begin with** [`Agent`].
+//! `model`. **Begin with** [`Agent`].
 //!
 //! It does no I/O. Time and random seeds are arguments, and no result depends on the iteration order of a
 //! hash map.
@@ -28,9 +27,10 @@
 //! | `controller` | failovers, exclusions and the set of voters |
 //! | `placement`, `assignment` | which nodes get the replicas of a partition, and which one should lead |
 //! | [`metadata`] | whether a proposed change is applied, such as one of an in-sync set |
-//! | `handshake`, `verification`, `duplicates` | whether a link belongs to this cluster, and to the node that it claims |
+//! | `handshake`, `verification`, `duplicates` | whether a peer is the node of this cluster that it claims |
 //! | `rollback_check`, `survivors` | whether a disk has gone back in time; recovery without a majority |
-//! | `balance`, `readiness`, `clocks`, `revocations` | redirects for balance; whether a node may stop; the agreed time; revoked tokens |
+//! | `balance`, `readiness` | redirects for balance; whether a node may stop |
+//! | `clocks`, `revocations` | the time that the voters agree on; whether a peer may miss a revocation |
 
 #![forbid(unsafe_code)]
 

@@ -1,13 +1,13 @@
-//! Cluster metadata: the members, the topic classes, and a record for each partition. It is the state machine
+//! Cluster metadata: the members, the topic classes, and the state of each partition. It is the state machine
 //! of the Raft log.
 //!
 //! It changes only by batches, one log entry each. Applying is a pure function, so two nodes at the same
 //! epoch have the same metadata (P6). It refuses operations that would break a rule, whichever node proposes
-//! them. *When* an operation is safe, after which fencing votes, is the controller's concern.
+//! them. The controller decides when an operation is safe, and which fencing votes it needs.
 //!
 //! ```text
 //!  batch ─► op ─► members ──► a removed member leads no more; an earlier incarnation's replicas are deleted
-//!           op ─► record  ──► compare-and-set on its partition_epoch (R1)
+//!           op ─► partition state ──► compare-and-set on its partition_epoch (R1)
 //!           ...             the epoch grows if anything changed, up to the agreed time (R13)
 //! ```
 //!
@@ -155,7 +155,7 @@ pub struct PartitionRecord {
     pub generation: Generation,
     /// Whether the partition has had an earlier generation, or may replace one whose messages are lost.
     pub is_renewed: bool,
-    /// Grows with each change of the record, except when an operator lowers `min_in_sync`.
+    /// Grows with each change of the partition state, except when an operator lowers `min_in_sync`.
     pub partition_epoch: u64,
     /// The partition_epoch at which the leader was installed or taken away.
     pub leader_epoch: u64,
@@ -331,7 +331,7 @@ impl ClusterMetadata {
         staying.count() + self.departed.values().filter(|gone| gone.reason.may_return()).count()
     }
 
-    /// The records whose in-sync set names a node.
+    /// The partition states whose in-sync set names a node.
     pub fn records_of(&self, node: NodeId) -> impl Iterator<Item = (&PartitionId, &PartitionRecord)> {
         self.records
             .iter()

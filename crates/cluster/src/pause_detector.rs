@@ -1,8 +1,8 @@
 //! Pause detector: notices from late ticks that this process did not run.
 //!
-//! That time is not silence of the peers. Their frames may be waiting unread, and if the whole machine stood
-//! still, they need time to send the next ones. Only the last pause is remembered, so a process that
-//! keeps stalling still notices a dead peer.
+//! That time is not silence of the peers. Their frames may be waiting unread, and if the whole machine was
+//! paused, they need time to send the next ones. Only the last pause is remembered, so a process that keeps
+//! stalling still notices a dead peer.
 
 use multibeam_model::Time;
 use std::time::Duration;

@@ -58,7 +58,7 @@ impl Contact {
 pub struct PeerState {
     pub node: NodeId,
     pub incarnation: Incarnation,
-    /// How the peer has verified its ids.
+    /// How the ids of the peer were verified.
     pub verification: Verification,
     /// 0 while it belongs to no cluster.
     pub cluster: ClusterId,

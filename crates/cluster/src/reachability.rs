@@ -1,9 +1,10 @@
 //! Reachability: finds the members that this node cannot exchange data with, and reports them to the voters
 //! (R12).
 //!
-//! A link is *broken* if it has been down without a break for `exclude_after`. It is *unstable* if it has
-//! kept failing for twice that time, although it could be opened again in between. A network that drops large
-//! packets causes that, but so does an overloaded node, and the controller treats the two kinds differently.
+//! A link counts as broken if it has been down without a break for `exclude_after`. It counts as unstable if
+//! it has kept failing for twice that time, although it could be opened again in between. A network that
+//! drops large packets causes that, but so does an overloaded node, and the controller treats the two kinds
+//! differently.
 //!
 //! Members close their data connections to an excluded node when a token is revoked. The node does not count
 //! that as a failure if the connection is soon open again, or frequent revocations would keep it out.
@@ -110,7 +111,7 @@ impl Reachability {
         let ControllerInput { own, metadata, config, .. } = input;
         let is_excluded = metadata.is_excluded(own.node);
         let is_member = metadata.is_current(&Replica { node: own.node, incarnation: own.incarnation });
-        // A process that stood still has not tried to open its links meanwhile.
+        // A process that was paused has not tried to open its links meanwhile.
         let pause = now.since(std::mem::replace(&mut self.updated_at, now));
         if pause > config.heartbeat * REPORT_HEARTBEATS + config.silent_after || !(is_member || is_excluded) {
             self.outages.clear();

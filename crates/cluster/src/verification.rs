@@ -1,9 +1,9 @@
 //! Verification that a peer is the node that it says it is.
 //!
 //! With TLS the peer's certificate is enough. Without it, any process that reaches the link port can send the
-//! ids of another node. Then an address is the verification: a node that the cluster knows has to answer at
-//! its address in the metadata or in the configuration, before this node believes what it says on connections
-//! that it dialled.
+//! ids of another node. A peer is then verified by its address: a node that the cluster knows has to answer
+//! at its address in the metadata or in the configuration, before this node believes what it says on
+//! connections that it dialled.
 //!
 //! A process that falsely claimed a very high incarnation could lock the real node out. Without TLS, a node
 //! that has moved to a new address can therefore rejoin only if the other nodes list that address in
@@ -93,8 +93,8 @@ fn verification_of(
     if !link.configured && !metadata.expects(node, disk, link.address) {
         return Verification::None;
     }
-    // Only a dial shows who is at an address. A peer that has dialled this node keeps the verification of an
-    // earlier dial of the same process.
+    // Only a dial shows who is at an address. A peer that has dialled this node stays verified by an earlier
+    // dial of the same process.
     match existing {
         _ if link.dialled && link.configured => Verification::Trusted,
         _ if link.dialled => Verification::Address,
@@ -103,15 +103,15 @@ fn verification_of(
     }
 }
 
-/// Whether the recorded state is of a later incarnation, and verified at least as well as `verification`.
-/// Without verification it counts only as long as its connection is open.
+/// Whether the recorded state is of a later incarnation, and verified at least as well as `verification`. An
+/// unverified state counts only as long as its connection is open.
 fn outranks(existing: &PeerState, incarnation: Incarnation, verification: Verification) -> bool {
     let counts = existing.verification > Verification::None
         || (verification == Verification::None && existing.is_linked());
     incarnation < existing.incarnation && counts
 }
 
-/// Whether a peer without verification contradicts nothing that this node knows.
+/// Whether an unverified peer contradicts nothing that this node knows.
 fn is_plausible(link: &PeerLink<'_>, existing: Option<&PeerState>, metadata: &ClusterMetadata) -> bool {
     let Identity { node, disk, incarnation, .. } = *link.peer;
     let mut listed = metadata.listed(node, disk).peekable();

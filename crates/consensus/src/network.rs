@@ -29,7 +29,7 @@ use tokio::sync::{mpsc, oneshot};
 /// largest set of entries that is sent at once. A link buffers one such message per sender.
 pub const RPC_BYTES_MAX: usize = 64 * 1024 * 1024;
 
-/// Bytes of a partition record with five replicas and numbers of maximum length.
+/// Bytes of a partition state with five replicas and numbers of maximum length.
 const RECORD_BYTES_MAX: usize = 220;
 
 /// Members take up to 300 bytes each, former members 40.

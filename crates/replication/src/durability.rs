@@ -52,12 +52,12 @@ pub(crate) struct Durability {
     pub(crate) fault: Option<WriteFault>,
     /// Whether it has refused the last entries of its leader.
     pub(crate) has_refused: bool,
-    /// Set while the record of the partition has no use for this replica.
+    /// Set while the partition state has no use for this replica.
     pub(crate) leave: Option<Leave>,
 }
 
-/// What a replica needs to ask the leader whether it may delete its log, from a record that has no use for
-/// it.
+/// What a replica needs to ask the leader whether it may delete its log, from a partition state that has no
+/// use for it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Leave {
     pub(crate) leader: NodeId,
@@ -182,7 +182,7 @@ impl Durability {
 
     /// Decides whether the disk can take these entries of a leader now, or a chunk if there are none, and
     /// remembers a refusal. The replica then asks for them again once it [is idle](Durability::is_idle). An
-    /// entry with only a *trim* has no message, and says which old messages are no longer retained.
+    /// entry with only a trim has no message.
     pub(crate) fn admit(&mut self, entries: &[Arc<Entry>]) -> Result<(), LogRefusal> {
         // While memory is short, each replica may still take one message, so that none has to wait for the
         // others.

@@ -9,9 +9,6 @@
 //!
 //! A replica that cannot take a message answers with HAVE, and the leader goes back to that offset. A replica
 //! on disk sends ACK and COPIED only after the sync, see `on_disk`.
-//!
-//! A replica on disk is *validated* once it knows that its disk has not gone back to an earlier state while
-//! the node was down.
 
 use crate::{Committed, Replication};
 use multibeam_model::ancestors::Ancestors;
@@ -163,8 +160,8 @@ impl Replication {
             disk.queue_commit(self.applied);
             disk.queue(Change::Snapshot(Box::new(chunk.clone())));
         }
-        // The chunk replaces the entries that it covers. Those after it stay, because the record may already
-        // list this replica as in sync, so that they may have counted for a commit.
+        // The chunk replaces the entries that it covers. Those after it stay, because the partition state may
+        // already list this replica as in sync, so that they may have counted for a commit.
         while self.applied < chunk.to && self.pop_tail().is_some() {}
         self.applied = chunk.to;
         self.commit = chunk.to;

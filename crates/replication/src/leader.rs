@@ -6,22 +6,21 @@
 //!  any other:  link ──► ASK ──► HAVE ──► SNAPSHOT … ──► OPEN ──► ENTRIES … ──► proposed ──► in the set
 //! ```
 //!
-//! The *tail* is the uncommitted end of the log, and the *record* is the partition's entry in the cluster
-//! metadata. A commit needs the *required* replicas: those that the record lists as in sync, and those that
-//! the leader has proposed to add. The log itself belongs to [`super::Replication`].
+//! A commit requires the replicas that the partition state lists as in sync, and those that the leader has
+//! proposed to add. The log itself belongs to [`super::Replication`].
 //!
 //! | part | state |
 //! | --- | --- |
 //! | [`Followers`] | what each other replica has been sent, has acknowledged, and how quickly |
-//! | [`Proposals`] | the changes of the record that may still be applied, including a hand-over |
+//! | [`Proposals`] | the changes of the partition state that may still be applied, including a hand-over |
 //! | [`JoinWait`] | the pause of commits that lets a replica catch up |
 //! | [`Seal`] | the pause of appends for the switch to new classes |
 //! | [`Validation`] | the answers that show a restarted leader that its log is complete |
-//! | [`Policy`] | none: it reads the record and the followers, and says what the record should be |
+//! | [`Policy`] | none: it reads the partition state and the followers, and says what that state should be |
 //!
-//! A leader is *validated* once it knows that its log is complete. Only one on disk that has just started is
-//! not: its disk may have gone back to an earlier state, so it first compares its log with those of the
-//! others (D8). The *placed* replicas are those that the controller wants the partition to have.
+//! A leader on disk that has just started does not know whether its log is complete, because its disk may
+//! have gone back to an earlier state. So it first validates its log by comparing it with those of the others
+//! (D8). The controller's placement says which replicas the partition should have.
 
 mod follower;
 mod followers;
@@ -57,8 +56,8 @@ use seal::{Progress, Seal};
 use std::time::Duration;
 use tracing::debug;
 
-/// The preferred replica gets the leadership back once the record has not changed for this long. Each
-/// hand-over delays publishes until all nodes have applied it.
+/// The preferred replica gets the leadership back once the partition state has not changed for this long.
+/// Each hand-over delays publishes until all nodes have applied it.
 pub const HAND_OVER_AFTER: Duration = Duration::from_secs(5);
 
 /// Maximum bytes of uncommitted entries per partition. At the limit, publishes wait.
@@ -91,7 +90,7 @@ pub(crate) enum RejectedAck {
     /// Stale: another leader may have replaced the acknowledged entries since (R5).
     #[error("it belongs to another leader epoch")]
     OtherEpoch,
-    /// Stale: the record has no use for that process any more.
+    /// Stale: the partition state has no use for that process any more.
     #[error("its sender is not a follower")]
     NotAFollower,
     /// A leader's log only grows during its epoch, so this ACK is not about that log. If it counted, the
@@ -127,7 +126,7 @@ pub(crate) struct Leader {
 }
 
 impl Leader {
-    /// A leader without a record. [`Leader::update`] has to follow.
+    /// A leader without a partition state. [`Leader::update`] has to follow.
     pub(crate) fn new(
         partition: PartitionId,
         own: Replica,
@@ -151,12 +150,12 @@ impl Leader {
         }
     }
 
-    /// Applies the present record, which has the leader epoch of this leader. `end` is the end of the log.
-    /// `connected` has the processes that this node has a link to. Followers are added and removed to match
-    /// the record.
+    /// Applies the present partition state, which has the leader epoch of this leader. `end` is the end of
+    /// the log. `connected` has the processes that this node has a link to. Followers are added and removed
+    /// to match the partition state.
     pub(crate) fn update(&mut self, record: PartitionInfo, connected: &[Replica], end: Offset, now: Time) {
-        // The beginning and the end of a plan change the record, so no seal of an earlier plan can be
-        // applied.
+        // The beginning and the end of a plan change the partition state, so no seal of an earlier plan can
+        // be applied.
         let plan = record.split.map(|split| split.plan);
         if plan != self.seal.as_ref().map(|seal| seal.plan()) {
             self.seal = plan.map(|plan| Box::new(Seal::new(self.partition, plan)));
@@ -274,7 +273,7 @@ impl Leader {
     pub(crate) fn handle_have(&mut self, from: Replica, commit: Offset, applied: Offset, now: Time) {
         let partition = self.partition;
         let replica = from.node;
-        // The record may have changed since the leader asked.
+        // The partition state may have changed since the leader asked.
         let Some(follower) = self.followers.get_mut(from).filter(|follower| follower.is_linked()) else {
             debug!(%partition, %replica, "ignoring HAVE: not a linked follower");
             return;
@@ -463,10 +462,11 @@ impl Leader {
         self.followers.iter().any(|follower| follower.replica().node == node)
     }
 
-    /// Whether a node that knows the record of `partition_epoch` may delete its replica (D11).
+    /// Whether a node that knows the partition state with this `partition_epoch` may delete its replica
+    /// (D11).
     ///
-    /// Each replica that is in sync, proposed or placed has a follower. The leader's record must be as new as
-    /// that of the node, and an unvalidated leader may still need the node's log.
+    /// Each replica that is in sync, proposed or placed has a follower. The leader's partition state must be
+    /// as new as that of the node, and an unvalidated leader may still need the node's log.
     pub(crate) fn may_drop(&self, node: NodeId, partition_epoch: u64) -> bool {
         self.validation.is_none()
             && self.record.partition_epoch >= partition_epoch
@@ -521,9 +521,9 @@ impl Leader {
         self.proposals.is_handing_over()
     }
 
-    /// Returns a change of the record to propose, if one is due: another in-sync set, another leader, the
-    /// next stage of a parent, or the repetition of a proposal that was not applied in time. From then on,
-    /// commits need the replicas that it adds. `may_hand_over` says whether leadership may go to the
+    /// Returns a change of the partition state to propose, if one is due: another in-sync set, another
+    /// leader, the next stage of a parent, or the repetition of a proposal that was not applied in time. From
+    /// then on, commits need the replicas that it adds. `may_hand_over` says whether leadership may go to the
     /// preferred replica now. `slow` is shared by the leaders of a shard: it gets the answer times that this
     /// one has measured, and says which replicas are slow. `copied` says how far all in-sync replicas have
     /// copied a parent.
@@ -564,7 +564,7 @@ impl Leader {
         Some(proposal)
     }
 
-    /// The stage that the record should have. This may begin or end the pause for a seal.
+    /// The stage that the partition state should have. This may begin or end the pause for a seal.
     #[inline]
     fn wanted_stage(&mut self, tail: TailRange, copied: Option<Offset>, now: Time) -> SplitStage {
         let Some(split) = self.record.split else { return SplitStage::Copying };
@@ -602,7 +602,8 @@ impl Leader {
         self.proposals.record_changed_at() + if keeps_replica { HAND_OVER_AFTER } else { Duration::ZERO }
     }
 
-    /// Whether the record may need a change. Most calls of `poll_proposal` end here, without an allocation.
+    /// Whether the partition state may need a change. Most calls of `poll_proposal` end here, without an
+    /// allocation.
     fn needs_proposal(&self, applied: Offset, now: Time) -> bool {
         if self.validation.is_some() {
             return self.proposals.has_successor();
@@ -654,7 +655,8 @@ impl Leader {
         }
         // Nothing is proposed before the retry of an unsettled proposal, so other reasons need no timer then.
         let proposal_at = self.proposals.retry_at().or_else(|| {
-            // There is no clock here, so the replicas are judged as of the last change of the record.
+            // There is no clock here, so the replicas are judged as of the last change of the partition
+            // state.
             let preferred = self.policy(self.proposals.record_changed_at()).preferred_leader();
             let hand_over_at = preferred.map(|_| self.hand_over_at());
             Time::earliest(self.followers.next_stall(&self.record), hand_over_at)

@@ -1,8 +1,8 @@
 //! The part of [`Replication`] that matters only while it leads: appends publishes, commits them, and passes
 //! the answers of other replicas to [`Leader`].
 //!
-//! Two kinds of acknowledgement occur here. A *replica* acknowledges entries to the leader with ACK, which
-//! lets the leader commit them. The leader then acknowledges the *publishes* to their clients, see
+//! Two kinds of acknowledgement occur here. A replica acknowledges entries to the leader with ACK, which lets
+//! the leader commit them. The leader then acknowledges the publishes to their clients, see
 //! [`Replication::acked`].
 
 use crate::leader::{Ack, Leader, RejectedAck, TailRange};
@@ -151,7 +151,7 @@ impl Replication {
     }
 
     /// Handles REFUSED: stops leading if the replica has accepted a later leader. The new epoch also keeps
-    /// this replica from leading again while its own record is outdated.
+    /// this replica from leading again while its own partition state is outdated.
     pub(crate) fn handle_refused(&mut self, from: NodeId, accepted_epoch: u64) {
         let partition = self.partition;
         if accepted_epoch <= self.accepted_epoch {
@@ -230,9 +230,9 @@ impl Replication {
         self.leader.as_ref().is_some_and(Leader::is_handing_over)
     }
 
-    /// As leader: returns a change of the partition record to propose, if one is needed. A change that was
-    /// not applied in time is proposed again. A replica on disk that the record has no use for queues its
-    /// LEAVE instead.
+    /// As leader: returns a change of the partition state to propose, if one is needed. A change that was not
+    /// applied in time is proposed again. A replica on disk that the partition state has no use for queues
+    /// its LEAVE instead.
     ///
     /// `may_hand_over`: whether leadership may go to the replica that should have it. `slow` is shared by the
     /// leaders of a shard, and gets the samples of this one.

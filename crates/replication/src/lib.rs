@@ -2,8 +2,8 @@
 //!
 //! **May use** `model`. **Begin with** [`Replication`]. It does no I/O.
 //!
-//! **Owns** the *tail*, the entries that are not committed yet, and decides when to commit them. The
-//! committed state (topic logs and deduplication) belongs to the home shard, which applies what
+//! **Owns** the tail, the entries that are not committed yet, and decides when to commit them. The committed
+//! state (topic logs and deduplication) belongs to the home shard, which applies what
 //! [`Replication::poll_commit`] returns.
 //!
 //! ```text
@@ -14,9 +14,9 @@
 //!  poll_commit: topic logs                                   ▼ poll_commit: topic logs
 //! ```
 //!
-//! The *record* of the partition in the cluster metadata names the leader and the in-sync replicas. The
-//! *leader epoch* identifies one period of leadership. The *generation* identifies the history of the
-//! partition, and grows when that history is lost.
+//! The partition state in the cluster metadata names the leader and the in-sync replicas. The leader epoch
+//! identifies one period of leadership. The generation identifies the history of the partition, and grows
+//! when that history is lost.
 //!
 //! | module | what it does |
 //! | --- | --- |
@@ -36,8 +36,8 @@
 //! is space for its messages. The rules, and the history that breaks each one if it is missing, are in
 //! `docs/internals/replication.md`.
 //!
-//! A replica on disk is *validated* once it knows that its disk has not gone back to an earlier state while
-//! the node was down. To *relabel* a log is to keep its messages under a new generation.
+//! After a start, a replica on disk has to validate its log, because its disk may have gone back to an
+//! earlier state while the node was down. See `on_disk`.
 
 #![forbid(unsafe_code)]
 
@@ -110,7 +110,8 @@ pub struct Replication {
     /// Entries after `applied`.
     tail: VecDeque<Arc<Entry>>,
     tail_bytes: usize,
-    /// Resets, relabels and snapshot chunks, which the home shard has to apply before further entries.
+    /// Resets, changes of the generation and snapshot chunks, which the home shard has to apply before
+    /// further entries.
     changes: VecDeque<Committed>,
     /// The leader that may send ENTRIES, because its OPEN was applied on the current link.
     source: Option<NodeId>,
@@ -210,25 +211,25 @@ impl Replication {
         Offset(self.applied.0 + self.tail.len() as u64)
     }
 
-    /// Applies the present record of the partition. This replica may begin or cease to lead.
+    /// Applies the present partition state. This replica may begin or cease to lead.
     pub fn update(&mut self, info: PartitionInfo, now: Time) {
         if let Some(disk) = &mut self.disk {
             disk.has_deferred_record = false;
         }
         self.update_parent(&info);
         // These two only concern a replica on disk. The first notes whether it should ask the leader to
-        // delete its log. The second makes it validated if the previous process of this node has closed it in
+        // delete its log. The second validates its log if the previous process of this node has closed it in
         // order.
         self.update_leave(&info, now);
         self.trust_orderly_close(info.predecessor);
-        // The record names a node as leader, but only the process in the in-sync set has the log.
+        // The partition state names a node as leader, but only the process in the in-sync set has the log.
         let is_named = info.leader == Some(self.own.node) && info.in_sync.contains(&self.own);
         if !is_named {
             self.stop_leading("the record does not name this replica");
             return;
         }
-        // The messages of a later leader can arrive before its record. If this replica led meanwhile, it
-        // would erase the entries of that leader (R6).
+        // The messages of a later leader can arrive before its partition state. If this replica led
+        // meanwhile, it would erase the entries of that leader (R6).
         if info.generation < self.generation || info.leader_epoch < self.accepted_epoch {
             debug!(
                 partition = %self.partition,
@@ -487,8 +488,9 @@ impl Replication {
         if let Some(report) = self.take_report(to) {
             return Some(report);
         }
-        // Once another replica has joined, the record no longer allows the relabel. After a crash, this
-        // replica could then not repeat it, and would discard its log (D19).
+        // Once another replica has joined, the partition state no longer allows the log to continue in the
+        // new generation. After a crash, this replica could then not repeat it, and would discard its log
+        // (D19).
         if self.is_relabel_unsynced() {
             return None;
         }

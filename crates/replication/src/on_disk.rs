@@ -1,8 +1,8 @@
 //! The part of [`Replication`] that only a replica on disk has: its writes, its restart, and its deletion.
 //!
 //! While a node is down, its disk may go back to an earlier state, such as a snapshot of the volume. After a
-//! start, a replica is therefore *unvalidated* until it has applied the OPEN of a leader, has compared its
-//! log with others as leader, or turns out to have been closed in order.
+//! start, the log of a replica is therefore only validated once the replica has applied the OPEN of a leader,
+//! has compared its log with others as leader, or turns out to have been closed in order.
 //!
 //! The rules D1 to D22 are in `docs/internals/storage.md`.
 //!
@@ -119,9 +119,9 @@ impl Replication {
         }
     }
 
-    /// Discards a log that a salvage has rebuilt from a damaged file, because it may lack heads and last
-    /// values. The replica copies everything again once a leader sends it messages. An ASK is not enough,
-    /// because it may come from a leader that is still unvalidated.
+    /// Discards a log that a salvage has rebuilt from a damaged file, because it may lack index entries and
+    /// last values. The replica copies everything again once a leader sends it messages. An ASK is not
+    /// enough, because it may come from a leader that is still unvalidated.
     pub(crate) fn discard_if_rebuilt(&mut self) {
         if let Some(disk) = &mut self.disk
             && disk.is_rebuilt
@@ -329,8 +329,8 @@ impl Replication {
         self.disk.as_ref().is_none_or(|disk| disk.is_idle())
     }
 
-    /// Applies the trim of a chunk that the disk is too full to take. A *trim* says which old messages are no
-    /// longer retained. Without it, the replica would never have space to catch up.
+    /// Applies the trim of a chunk that the disk is too full to take. Without it, the replica would never
+    /// have space to catch up.
     pub(crate) fn trim_early(&mut self, chunk: &SnapshotChunk) {
         if let Some(disk) = &mut self.disk
             && disk.is_disk_full
@@ -342,8 +342,7 @@ impl Replication {
     }
 
     /// As leader: appends an entry that has only a trim. `time_ms` is that of the last entry, so that no
-    /// clock can move the log's time. A *trim* says which old messages are no longer retained. A leader that
-    /// has proposed a successor appends none.
+    /// clock can move the log's time. A leader that has proposed a successor appends none.
     ///
     /// # Errors
     /// If this replica cannot take it now.
@@ -364,8 +363,8 @@ impl Replication {
         self.append(Arc::new(entry), now)
     }
 
-    /// Notes whether the record has no use for this replica. If so, it asks the leader at once whether it may
-    /// be deleted.
+    /// Notes whether the partition state has no use for this replica. If so, it asks the leader at once
+    /// whether it may be deleted.
     pub(crate) fn update_leave(&mut self, record: &PartitionInfo, now: Time) {
         let Some(disk) = &mut self.disk else { return };
         disk.leave = match record.leader {
@@ -385,8 +384,8 @@ impl Replication {
         (self.end() > Offset(0)).then_some(leave.ask_at)
     }
 
-    /// Sends LEAVE if that is due. The replica must not delete its log on the word of its own record, because
-    /// the leader may be adding it to the in-sync set at this moment (D11).
+    /// Sends LEAVE if that is due. The replica must not delete its log on the word of its own partition
+    /// state, because the leader may be adding it to the in-sync set at this moment (D11).
     pub(crate) fn ask_to_leave(&mut self, now: Time) {
         if self.next_leave().is_none_or(|at| now < at) {
             return;
@@ -404,8 +403,8 @@ impl Replication {
     }
 
     /// Handles LEAVE: as leader, lets a replica go that no commit counts on, and that no proposal can add.
-    /// `partition_epoch` is that of the record which the replica has seen. The answer is DROP, or none at
-    /// all, in which case the replica asks again.
+    /// `partition_epoch` is that of the partition state which the replica has seen. The answer is DROP, or
+    /// none at all, in which case the replica asks again.
     pub(crate) fn handle_leave(&mut self, from: NodeId, partition_epoch: u64) {
         let partition = self.partition;
         let replica = from;
@@ -419,7 +418,8 @@ impl Replication {
         }
     }
 
-    /// Handles DROP: deletes the log, unless the record or the leader has changed since the replica asked.
+    /// Handles DROP: deletes the log, unless the partition state or the leader has changed since the replica
+    /// asked.
     pub(crate) fn handle_drop(&mut self, from: NodeId, leader_epoch: u64) {
         let wants_to_leave = self.disk.as_ref().is_some_and(|disk| disk.leave.is_some());
         if !wants_to_leave || leader_epoch < self.accepted_epoch {

@@ -2,13 +2,12 @@
 //! D21).
 //!
 //! When a partition has lost its in-sync replicas, the controller begins a new generation with the best copy
-//! that is left. To *relabel* a log is to keep its messages and offsets under that new generation.
+//! that is left. That log keeps its messages and offsets under the new generation.
 //!
-//! The partition state allows the chosen replica to relabel its log only until the in-sync set changes, so a
-//! disk that goes back later cannot pass its old log off as the new one. The state also has the tail epoch of
-//! the chosen log. A replica that has committed less than the state says discards its tail if its tail epoch
-//! is lower, or if the state has none because a snapshot was being copied. An ordinary crash discards
-//! nothing.
+//! The partition state allows the chosen replica to do so only until the in-sync set changes, so a disk that
+//! goes back later cannot pass its old log off as the new one. The state also has the tail epoch of the
+//! chosen log. A replica that has committed less than the state says discards its tail if its tail epoch is
+//! lower, or if the state has none because a snapshot was being copied. An ordinary crash discards nothing.
 
 use crate::{Committed, Replication};
 use multibeam_model::ancestors::Ancestors;
@@ -20,10 +19,10 @@ use multibeam_wire::{Generation, Offset, Position};
 use tracing::debug;
 
 impl Replication {
-    /// Whether the log has to be synced before it is relabelled. That is the case if it has unsynced writes
-    /// and is committed beyond the offset in the record, because the former leader has sent more messages
-    /// after the controller asked for the log. Readers must not get those in the new generation yet, since
-    /// other messages would take their offsets after a crash.
+    /// Whether the log has to be synced before it continues in the new generation. That is the case if it has
+    /// unsynced writes and is committed beyond the offset in the partition state, because the former leader
+    /// has sent more messages after the controller asked for the log. Readers must not get those in the new
+    /// generation yet, since other messages would take their offsets after a crash.
     pub(crate) fn must_sync_before_relabel(&self, info: &PartitionInfo) -> bool {
         let kept = info.ancestors.parent().filter(|_| info.keeps_log && info.generation > self.generation);
         kept.is_some_and(|kept| kept.generation == self.generation && kept.offset < self.commit)
@@ -43,22 +42,23 @@ impl Replication {
         self.disk.as_mut().expect("only a replica on disk has unsynced messages").has_deferred_record = true;
     }
 
-    /// Whether the last record makes this replica the leader of a new generation, which can't begin before
-    /// the log is synced. The caller has to call [`Replication::update`] again after each write.
+    /// Whether the last partition state makes this replica the leader of a new generation, which can't begin
+    /// before the log is synced. The caller has to call [`Replication::update`] again after each write.
     #[must_use]
     pub fn has_deferred_record(&self) -> bool {
         self.disk.as_ref().is_some_and(|disk| disk.has_deferred_record)
     }
 
-    /// Begins a generation with the log of this replica, which the record says is committed up to `kept`. The
-    /// rest of the tail stays uncommitted. For `tail_epoch_min`, see [`PartitionInfo::kept_tail_epoch`].
+    /// Begins a generation with the log of this replica, which the partition state says is committed up to
+    /// `kept`. The rest of the tail stays uncommitted. For `tail_epoch_min`, see
+    /// [`PartitionInfo::kept_tail_epoch`].
     pub(crate) fn relabel_as_leader(
         &mut self,
         generation: Generation,
         kept: Position,
         tail_epoch_min: Option<u64>,
     ) {
-        // This replica has led the generation before, and has relabelled its log then.
+        // This replica has led the generation before, and has moved its log to it then.
         if generation <= self.generation {
             return;
         }
@@ -69,7 +69,8 @@ impl Replication {
             }
             self.relabel_unless_empty(generation);
         }
-        // This discards the log only if it was not relabelled, because it is not the one that was chosen.
+        // This discards the log only if it has not moved to the new generation, because it is not the one
+        // that was chosen.
         self.discard_if_new_generation(generation);
         if self.end() >= kept.offset {
             self.commit = self.commit.max(kept.offset);
@@ -94,8 +95,8 @@ impl Replication {
     }
 
     /// Treats the messages up to an offset as lost, because this log has become shorter since the controller
-    /// asked for it. Cursors and other replicas rely on the record, so these offsets must not be used for new
-    /// messages.
+    /// asked for it. Cursors and other replicas rely on the partition state, so these offsets must not be
+    /// used for new messages.
     fn skip_to(&mut self, to: Offset) {
         debug!(
             partition = %self.partition,

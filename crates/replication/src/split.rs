@@ -1,8 +1,9 @@
 //! The part of [`Replication`] that only matters during a change of the classes.
 //!
-//! Each in-sync replica of a *parent* copies its committed state to the *children* on its own node, and tells
-//! the leader with DIVIDED how far those are complete. The leader needs these reports for its seal, see
-//! `leader::seal`. A child has no record until the switch, and gets its log from its home shard alone.
+//! Each in-sync replica of a parent copies its committed state to the children on its own node, and tells the
+//! leader with DIVIDED how far those are complete. The leader needs these reports for its seal, see
+//! `leader::seal`. A child has no partition state until the switch, and gets its log from its home shard
+//! alone.
 
 use crate::Replication;
 use crate::leader::has_almost_caught_up;
@@ -25,7 +26,7 @@ pub enum CopyPace {
     Awaited,
 }
 
-/// What a replica knows while its record makes it a parent.
+/// What a replica knows while its partition state makes it a parent.
 #[derive(Debug)]
 pub(crate) struct Parent {
     split: SplitInfo,
@@ -35,13 +36,13 @@ pub(crate) struct Parent {
     in_sync: Vec<Replica>,
     /// The children on this node are complete up to here, and synced if they are on disk.
     copied: Option<Offset>,
-    /// Whether the leader may not know `copied` for this record.
+    /// Whether the leader may not know `copied` for this partition state.
     is_report_due: bool,
     pace: Transfer,
 }
 
 /// The last DIVIDED of a node. It is kept even if this replica knows neither the plan nor that it leads,
-/// because the sender may have got the record first, and does not repeat itself.
+/// because the sender may have got the partition state first, and does not repeat itself.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Report {
     from: Replica,
@@ -50,7 +51,7 @@ pub(crate) struct Report {
 }
 
 impl Replication {
-    /// Follows the record into and out of a plan.
+    /// Follows the partition state into and out of a plan.
     pub(crate) fn update_parent(&mut self, record: &PartitionInfo) {
         self.reports.retain(|report| report.partition_epoch >= record.partition_epoch);
         let before = self.parent.take();
@@ -168,7 +169,8 @@ impl Replication {
     }
 
     /// The offset up to which the children are complete on all in-sync replicas. `None` until each of these
-    /// processes has said so for the present record, because any other record may belong to another plan.
+    /// processes has said so for the present partition state, because any other partition state may belong to
+    /// another plan.
     #[inline]
     pub(crate) fn copied_by_all(&self) -> Option<Offset> {
         let parent = self.parent.as_ref()?;

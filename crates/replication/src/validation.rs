@@ -3,9 +3,7 @@
 //!
 //! Its disk may have gone back to an earlier state, as after a restore from a snapshot of the volume. Each
 //! acknowledged message is on `min_in_sync` disks, so asking `min_in_sync` − 1 others finds a replica that
-//! still has all of them.
-//!
-//! Without this comparison, the OPEN of such a leader would delete acknowledged messages on the other
+//! still has all of them. Without this comparison, the OPEN of such a leader would delete them on the other
 //! replicas.
 
 use multibeam_model::Replica;

@@ -102,7 +102,7 @@ mod tests {
         choose(logs).map(|(node, _)| node.0)
     }
 
-    /// The best copy of a partition that began empty in generation 2 and was relabelled as 3.
+    /// The best copy of a partition that began empty in generation 2 and continued as generation 3.
     fn choose(logs: [LogExtent; 2]) -> Option<(NodeId, KeptLog)> {
         let partition = PartitionId::from_number(0);
         let record = PartitionRecord {

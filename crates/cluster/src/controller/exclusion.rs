@@ -201,8 +201,8 @@ impl Exclusion {
         listening_since: Time,
         now: Time,
     ) -> Vec<NodeId> {
-        // If this node has just started, has stood still or was cut off, a fault has just ended. Its peers
-        // need time to open their links again and to withdraw their reports.
+        // If this node has just started, was paused or was cut off, a fault has just ended. Its peers need
+        // time to open their links again and to withdraw their reports.
         let is_settled = now.since(listening_since) >= report_lifetime(input);
         let links = self.broken_links(input, is_leaving, now);
         // A controller that is cut off would take all others for the faulty ones, and fence them once it is

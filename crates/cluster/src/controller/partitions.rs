@@ -1,4 +1,4 @@
-//! Partition records that need a leader, a new generation, or to be created.
+//! Partitions that need a leader, a new generation, or to be created.
 
 use super::copies::{Copies, MemberLogs, best_copy};
 use super::{ControllerInput, OPS_MAX};
@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 #[derive(Clone, Debug, Default)]
 pub(super) struct Partitions {
     assignment: Assignment,
-    /// Epoch of metadata in which all records were found complete.
+    /// Epoch of metadata in which all partition states were found complete.
     settled: Option<u64>,
     /// Partitions without an in-sync replica among the members, and since when this controller has seen that.
     /// A new generation waits anew, also if its replicas fail before the controller has seen it online.
@@ -27,7 +27,7 @@ pub(super) struct Partitions {
 }
 
 impl Partitions {
-    /// Makes the next [`Partitions::complete`] examine all records, even if the epoch is the same.
+    /// Makes the next [`Partitions::complete`] examine all partition states, even if the epoch is the same.
     pub(super) fn invalidate(&mut self) {
         self.settled = None;
     }
@@ -54,12 +54,12 @@ impl Partitions {
         self.abandoned.len()
     }
 
-    /// Appends what the records will need once `ops` are applied. Operations that would be refused are taken
-    /// out, and returned with the reason.
+    /// Appends what the partition states will need once `ops` are applied. Operations that would be refused
+    /// are taken out, and returned with the reason.
     ///
     /// A partition without a leader gets an election if an in-sync replica is a member, and a new generation
-    /// if its replicas are given up. A partition without a record is created. What exceeds [`OPS_MAX`] is
-    /// left to the next batch.
+    /// if its replicas are given up. A partition that the metadata lacks is created. What exceeds [`OPS_MAX`]
+    /// is left to the next batch.
     pub(super) fn complete(
         &mut self,
         input: &ControllerInput<'_>,
@@ -70,11 +70,13 @@ impl Partitions {
         let is_settled = self.settled == Some(input.metadata.epoch());
         let is_waiting =
             self.abandoned.is_empty() && !self.offline.values().any(|since| is_overdue(input, *since, now));
-        // This runs after each event, so the records are only examined if their outcome can have changed.
+        // This runs after each event, so the partition states are only examined if their outcome can have
+        // changed.
         if ops.is_empty() && is_settled && is_waiting {
             return refused;
         }
-        // The records have to fit the members after `ops`, so those are tried on a copy of the metadata.
+        // The partition states have to fit the members after `ops`, so those are tried on a copy of the
+        // metadata.
         let applied;
         let metadata = if ops.is_empty() {
             input.metadata

@@ -11,7 +11,7 @@ const RESIGNATION_INTERVAL: Duration = Duration::from_secs(30);
 /// A controller resigns after this many [`Dropouts`] in a row.
 const DROPOUTS_MAX: u32 = 3;
 
-/// Dropouts that are further apart leave the controller enough time for its work.
+/// Pauses that are further apart leave the controller enough time for its work.
 const DROPOUT_INTERVAL_MAX: Duration = Duration::from_millis(2500);
 
 /// Remembers when this node last resigned as controller.
@@ -54,8 +54,8 @@ impl Resignation {
     }
 }
 
-/// Counts how often this process has stood still for so long that a majority of the voters closed their links
-/// to it, or while a link between members was broken.
+/// Counts how often this process was paused for so long that a majority of the voters closed their links to
+/// it, or while a link between members was broken.
 ///
 /// A controller that keeps doing so is back each time before another voter is elected, but it is never
 /// connected for long enough to remove or exclude a member.
@@ -96,7 +96,7 @@ mod tests {
         Time(ms * 1000)
     }
 
-    /// Whether dropouts count as repeated after three pauses at this interval.
+    /// Whether three pauses at this interval count as repeated.
     fn is_repeated(interval_ms: u64, is_harmless: bool) -> bool {
         let mut dropouts = Dropouts::default();
         for round in 1..=3 {

@@ -1,6 +1,6 @@
 //! Lease grantor: a voter's side of leases (R7). Grants leases and casts fencing votes.
 //!
-//! A fencing vote takes effect once it is durable *and* `lease × 1.1` has passed since the last grant to that
+//! A fencing vote takes effect once it is durable and `lease × 1.1` has passed since the last grant to that
 //! node. It names the epoch in which the node joined, and ends when this voter has metadata in which that
 //! membership is over, whichever epochs it sees or skips.
 //!

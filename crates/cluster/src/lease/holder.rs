@@ -5,8 +5,8 @@
 //!
 //! Of two sets, the one with the higher log index is the newer. Leaders of two terms may write different sets
 //! at one index, but only one of them is committed, and a grant names only a set that its voter has applied.
-//! So all grants that name an index name the same voters. A later set in the voter's log is *pending*: the
-//! grant lasts only as long as a majority of that set grants too.
+//! So all grants that name an index name the same voters. If the voter's log has a later set that is not
+//! applied yet, the grant lasts only as long as a majority of that set grants too.
 
 use crate::with_clock_drift;
 use multibeam_model::Time;

@@ -57,8 +57,8 @@ pub enum Op {
         /// The node is not expected back: [`MemberState::Draining`] instead of [`MemberState::Stopping`].
         for_good: bool,
     },
-    /// Ends the membership of a node and its leadership of partitions. Its replicas stay in the records: they
-    /// may be the only ones with the newest messages.
+    /// Ends the membership of a node and its leadership of partitions. Its replicas stay in the partition
+    /// states: they may be the only ones with the newest messages.
     Remove {
         node: NodeId,
         incarnation: Incarnation,
@@ -87,16 +87,16 @@ pub enum Op {
     /// Gives a leader to a partition that has none. The in-sync set stays as it is.
     Elect {
         partition: PartitionId,
-        /// The partition_epoch that the record must have (R1).
+        /// The partition_epoch that the partition state must have (R1).
         if_epoch: u64,
         /// A member in the in-sync set.
         leader: NodeId,
     },
     /// The leader of a partition changes the in-sync set, or hands over its leadership. Always a new
-    /// partition_epoch, even without a difference: it settles all earlier proposals.
+    /// partition_epoch, even without a difference: no earlier proposal can be applied after it.
     Change {
         partition: PartitionId,
-        /// The partition_epoch that the record must have (R1).
+        /// The partition_epoch that the partition state must have (R1).
         if_epoch: u64,
         /// The present leader.
         proposer: NodeId,
@@ -111,7 +111,7 @@ pub enum Op {
     /// Begins a new generation of a partition that has no leader.
     Renew {
         partition: PartitionId,
-        /// The partition_epoch that the record must have (R1).
+        /// The partition_epoch that the partition state must have (R1).
         if_epoch: u64,
         /// One of `in_sync`.
         leader: NodeId,
@@ -356,8 +356,8 @@ impl ClusterMetadata {
         }
     }
 
-    /// Applies [`Op::Join`]. Returns false if the node is this member already. An *incarnation* is one
-    /// process of a node, and a later one has a higher number.
+    /// Applies [`Op::Join`]. Returns false if the node is this member already. A later process of a node has
+    /// a higher incarnation number.
     fn join(&mut self, node: NodeId, mut member: Member) -> Result<bool, Refusal> {
         let Member { incarnation, disk, ref address, ref clients, weight, .. } = member;
         let fits = (1..=ADDRESS_BYTES_MAX).contains(&address.len())
@@ -562,7 +562,7 @@ impl ClusterMetadata {
         self.records.get(partition).is_some_and(|record| record.partition_epoch > *if_epoch)
     }
 
-    /// Whether a change of the record, even to the same replicas, would raise its `min_in_sync`.
+    /// Whether a change of the partition state, even to the same replicas, would raise its `min_in_sync`.
     #[must_use]
     pub fn is_outdated(&self, partition: PartitionId, record: &PartitionRecord) -> bool {
         record.min_in_sync < record.in_sync.len() as u8 && record.min_in_sync < self.min_in_sync(partition)
@@ -595,7 +595,7 @@ impl ClusterMetadata {
         }
     }
 
-    /// The record, if it is still at `if_epoch`.
+    /// The partition state, if it is still at `if_epoch`.
     fn expected(&self, partition: PartitionId, if_epoch: u64) -> Result<&PartitionRecord, Refusal> {
         let record = self.records.get(&partition).ok_or(Refusal::NoSuchPartition)?;
         if record.partition_epoch != if_epoch && !mutations::on(Mutation::CompareAndSetSkipped) {
@@ -620,8 +620,8 @@ impl ClusterMetadata {
         if is_current { Ok(()) } else { Err(Refusal::NotCurrent(leader)) }
     }
 
-    /// Applies [`Op::Elect`]. It is refused unless the record is still at the partition_epoch `if_epoch`, has
-    /// no leader, and has `leader` as an in-sync replica that is a member.
+    /// Applies [`Op::Elect`]. It is refused unless the partition state is still at the partition_epoch
+    /// `if_epoch`, has no leader, and has `leader` as an in-sync replica that is a member.
     fn elect(&mut self, partition: PartitionId, if_epoch: u64, leader: NodeId) -> Result<bool, Refusal> {
         let record = self.expected(partition, if_epoch)?;
         if let Some(present) = record.leader {
@@ -636,9 +636,9 @@ impl ClusterMetadata {
         Ok(true)
     }
 
-    /// Applies [`Op::Change`]. It is refused unless the record is still at the partition_epoch `if_epoch`,
-    /// and `proposer` leads the partition. A new replica on a member that is about to stop is left out
-    /// without a refusal.
+    /// Applies [`Op::Change`]. It is refused unless the partition state is still at the partition_epoch
+    /// `if_epoch`, and `proposer` leads the partition. A new replica on a member that is about to stop is
+    /// left out without a refusal.
     fn change(
         &mut self,
         partition: PartitionId,
@@ -666,7 +666,7 @@ impl ClusterMetadata {
         self.check_leader(leader, &in_sync)?;
         // Only a replica that was in sync before is known to have all committed messages.
         check_in_sync(leader, &record.in_sync)?;
-        // The leader has only vouched for the children of the replicas in its record.
+        // The leader has only vouched for the children of the replicas in its partition state.
         let is_split_valid = self.is_parent(partition) && leader == proposer && in_sync == record.in_sync;
         let min_in_sync = self.min_in_sync(partition);
         let record = self.records.get_mut(&partition).ok_or(Refusal::NoSuchPartition)?;
@@ -683,8 +683,8 @@ impl ClusterMetadata {
     }
 
     /// Applies [`Op::Renew`]. The present epoch becomes the new generation. It begins empty, unless `kept` is
-    /// set and `in_sync` has only the leader, which then continues its log. The *ancestors* record up to
-    /// which offsets that log agrees with earlier generations.
+    /// set and `in_sync` has only the leader, which then continues its log. The ancestors record up to which
+    /// offsets that log agrees with earlier generations.
     fn renew(
         &mut self,
         partition: PartitionId,

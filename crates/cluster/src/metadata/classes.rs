@@ -102,8 +102,8 @@ impl ClusterMetadata {
         true
     }
 
-    /// Changes the record of each parent. That clears its seal, and refuses the proposals that are still on
-    /// their way, so that no proposal of one plan can count for another (G4).
+    /// Changes the partition state of each parent. That clears its seal, and refuses the proposals that are
+    /// still on their way, so that no proposal of one plan can count for another (G4).
     fn restart_parents(&mut self) {
         let Some(plan) = self.classes.as_ref().and_then(|classes| classes.plan()) else { return };
         for parent in plan.parents() {
@@ -141,8 +141,8 @@ impl ClusterMetadata {
         self.replace_classes(switched);
     }
 
-    /// Deletes the records of partitions that these classes do not have. It lowers the `min_in_sync` of a
-    /// record to that of its class, but never raises it.
+    /// Deletes the states of partitions that these classes do not have. It lowers the `min_in_sync` of a
+    /// partition to that of its class, but never raises it.
     fn replace_classes(&mut self, classes: ClassSet) {
         self.records.retain(|partition, _| classes.contains(*partition));
         for (partition, record) in &mut self.records {

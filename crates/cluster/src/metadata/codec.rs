@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 
 const VERSION: u8 = 14;
 
-/// Most bytes of an encoded batch, far below the limit of a Raft message. 4,096 records with three replicas
-/// each have 37 KB.
+/// Most bytes of an encoded batch, far below the limit of a Raft message. 4,096 partition states with three
+/// replicas each have 37 KB.
 pub const BATCH_BYTES_MAX: usize = 64 * 1024;
 
 /// Highest epoch or generation that is accepted: far below what 64 bits hold, so that counting on cannot

@@ -1,7 +1,7 @@
 //! Compares the topic classes of a configuration with the stored ones (U2 to U4).
 //!
 //! The later of two changes counts, that of the configuration or that of a command. The metadata therefore
-//! *records* a hash of the configuration once that is in force, or once a command has overruled it.
+//! stores a hash of the configuration once that is in force, or once a command has overruled it.
 
 use super::{ClusterMetadata, Op, codec};
 use multibeam_model::class::{Class, ClassFile, stable_hash};

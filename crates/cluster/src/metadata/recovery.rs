@@ -49,7 +49,7 @@ pub struct Recovery {
 }
 
 /// A backup of the metadata: classes, revocations and epoch. It contains no keys. It has no members,
-/// partition records or messages either, and no pending plan.
+/// partition states or messages either, and no pending plan.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Backup {

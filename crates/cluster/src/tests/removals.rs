@@ -125,7 +125,7 @@ fn controller_without_a_majority_sends_no_fence_requests() {
     );
 }
 
-/// The process stood still for three seconds. Frames that arrived meanwhile are read first.
+/// The process was paused for three seconds. Frames that arrived meanwhile are read first.
 #[test]
 fn controller_that_stood_still_listens_before_it_fences() {
     let mut agent = agent();

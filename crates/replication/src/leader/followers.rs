@@ -1,6 +1,6 @@
 //! [`Followers`]: the other replicas of a leader, and the comparison of their speeds.
 //!
-//! A *probe* times how long one replica takes to acknowledge one entry. It also notes when the other replicas
+//! A `Probe` times how long one replica takes to acknowledge one entry. It also notes when the other replicas
 //! had that entry, so that a network that is slow for all of them is not blamed on one.
 
 use super::follower::Follower;
@@ -168,8 +168,8 @@ impl Followers {
         }
     }
 
-    /// Turns the probe of the follower at an index into a sample, if it has one. A *sample* is the measured
-    /// time, which [`Followers::exchange_samples`] passes on.
+    /// Turns the probe of the follower at an index into a sample, if it has one.
+    /// [`Followers::exchange_samples`] passes the measured time on.
     fn end_probe(&mut self, index: usize, end: ProbeEnd, record: &PartitionInfo) {
         let Some(probe) = self.all[index].timing.probe.take() else { return };
         let has_others = self.compare(self.all[index].replica(), probe.offset, record) != Others::TooFew;

@@ -1,8 +1,8 @@
 //! [`Policy`]: decides which replicas should be in sync, and which one should lead. It changes nothing.
 //!
-//! The controller *places* the replicas that a partition should have, with the preferred leader first. The
+//! The controller places the replicas that a partition should have, with the preferred leader first. The
 //! leader moves the in-sync set towards that placement, with two exceptions. It drops a replica that is
-//! *unresponsive*, and it *leaves out* one that is slow or has a write fault while enough others are healthy.
+//! unresponsive, and it leaves out one that is slow or has a write fault while enough others are healthy.
 
 use super::follower::Follower;
 use super::followers::{Followers, copies_without_slow};
@@ -53,8 +53,8 @@ impl Policy<'_> {
             || self.record.placed.iter().any(|replica| self.can_join(*replica, applied))
     }
 
-    /// The in-sync set that the leader wants, sorted as in the record. A replica is only added if it has
-    /// everything up to `applied`, the leader's commit offset.
+    /// The in-sync set that the leader wants, sorted as in the partition state. A replica is only added if it
+    /// has everything up to `applied`, the leader's commit offset.
     pub(super) fn wanted_in_sync(&self, applied: Offset) -> Vec<Replica> {
         let PartitionInfo { placed, in_sync, min_in_sync, .. } = self.record;
         let added: Vec<Replica> = placed.iter().copied().filter(|new| self.can_join(*new, applied)).collect();

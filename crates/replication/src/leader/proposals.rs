@@ -1,9 +1,10 @@
-//! [`Proposals`]: the changes of the partition's record that a leader has proposed, and that may still be
+//! [`Proposals`]: the changes of the partition state that a leader has proposed, and that may still be
 //! applied to the cluster metadata.
 //!
-//! A proposal is *settled* only by a later `partition_epoch` in the metadata: a time-out or a rejection does
-//! not show that an earlier attempt will not be applied. Until then, the leader has to be safe with either
-//! result. Commits need the replicas that it would add, and are limited in time if it names a successor.
+//! The outcome of a proposal is only known once the metadata has a later `partition_epoch`: a time-out or a
+//! rejection does not show that an earlier attempt will not be applied. Until then, the leader has to be safe
+//! with either result. Commits need the replicas that it would add, and are limited in time if it names a
+//! successor.
 
 use crate::hand_over::{Appended, HandOver};
 use multibeam_model::class::PartitionId;
@@ -26,7 +27,7 @@ pub(super) struct Proposals {
     added: Vec<Replica>,
     /// The node that the next proposal names as leader, if it is in sync then.
     successor: Option<NodeId>,
-    /// Set from the proposal of a successor until the record changes.
+    /// Set from the proposal of a successor until the partition state changes.
     hand_over: Option<HandOver>,
     /// The newest entry, from which a hand-over counts the time in which the leader may still commit.
     last_appended: Option<Appended>,
@@ -45,7 +46,7 @@ impl Proposals {
         }
     }
 
-    /// Settles all proposals, because the record has a later `partition_epoch`.
+    /// Ends all pending proposals, because the partition state has a later `partition_epoch`.
     pub(super) fn handle_new_record(&mut self, now: Time) {
         self.proposed_at = None;
         self.added.clear();
@@ -111,10 +112,10 @@ impl Proposals {
         hand_over.may_commit(now)
     }
 
-    /// Makes a proposal with this in-sync set, which is unsettled from now on. Returns `None` if none is
-    /// needed. It names the successor as leader if that is in sync, and otherwise `own`. If the record is
-    /// *outdated*, it is proposed even without a change, because writing it again raises its `min_in_sync`.
-    /// `stage` is the one that a parent should have.
+    /// Makes a proposal with this in-sync set, which is pending from now on. Returns `None` if none is
+    /// needed. It names the successor as leader if that is in sync, and otherwise `own`. If the partition
+    /// state is outdated, it is proposed even without a change, because writing it again raises its
+    /// `min_in_sync`. `stage` is the one that a parent should have.
     pub(super) fn propose(
         &mut self,
         own: Replica,
@@ -127,11 +128,11 @@ impl Proposals {
         let may_lead = |replica: &&Replica| Some(replica.node) == self.successor && in_sync.contains(replica);
         let leader = record.in_sync.iter().find(may_lead).map_or(own.node, |replica| replica.node);
         let changes_replicas = in_sync != record.in_sync || leader != own.node;
-        // The leader has only the reports of the replicas in its record, and a successor has none.
+        // The leader has only the reports of the replicas in its partition state, and a successor has none.
         let split = if changes_replicas { SplitStage::Copying } else { stage };
         let changes_record = changes_replicas || record.is_outdated || split != record.stage();
-        // An earlier proposal that is no longer wanted is settled by proposing the record as it is. Otherwise
-        // commits would wait for the replicas that it adds for ever.
+        // An earlier proposal that is no longer wanted is superseded by proposing the partition state as it
+        // is. Otherwise commits would wait for the replicas that it adds for ever.
         if !changes_record && !self.is_unsettled() {
             return None;
         }

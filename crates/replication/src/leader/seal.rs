@@ -86,8 +86,8 @@ enum Lag {
 struct Pause {
     /// The leader gives up at this time.
     until: Time,
-    /// Whether a seal is in the record, or may still get there. The switch can then happen at any moment, so
-    /// only a later record ends the pause.
+    /// Whether a seal is in the partition state, or may still get there. The switch can then happen at any
+    /// moment, so only a later partition state ends the pause.
     is_binding: bool,
 }
 
@@ -109,7 +109,8 @@ impl Seal {
         self.plan
     }
 
-    /// Handles a record with a later partition_epoch, after which no earlier proposal can be applied.
+    /// Handles a partition state with a later partition_epoch, after which no earlier proposal can be
+    /// applied.
     pub(super) fn handle_new_record(&mut self, stage: SplitStage, now: Time) {
         self.lag = Lag::Unknown;
         match stage {
@@ -121,7 +122,8 @@ impl Seal {
         }
     }
 
-    /// Returns the stage that the record should have. This begins a pause, or ends one that is not binding.
+    /// Returns the stage that the partition state should have. This begins a pause, or ends one that is not
+    /// binding.
     pub(super) fn wanted_stage(&mut self, split: SplitInfo, progress: Progress, now: Time) -> SplitStage {
         self.retry_at.take_if(|at| *at <= now);
         if self.retry_at.is_some() {

@@ -1,7 +1,7 @@
 //! Minimum vertex cover: the fewest nodes that touch every link of a graph.
 //!
 //! The search branches on the node with most links: either it is in the cover, or all its neighbours are
-//! (Cygan et al., *Parameterized Algorithms*, section 3.1).
+//! (Cygan et al., "Parameterized Algorithms", section 3.1).
 
 use crate::placement::MEMBERS_MAX;
 use multibeam_wire::link::NodeId;
