@@ -1,9 +1,9 @@
 //! [`Catalog`]: the root of the file of messages. It lists the replicas and their summaries, and each flush
 //! stores it.
 //!
-//! A replica has a *number*, which begins the keys of its blocks and documents. A *document* is a value that
-//! is stored twice. The state of a replica is a series of *summaries*: a *checkpoint* with all of it, and
-//! then the changes of each flush.
+//! Each replica has a number, which begins the keys of its blocks and of its values in `DOCUMENTS`, where
+//! everything is stored twice. The state of a replica is a series of [`Summary`](crate::replica::Summary)
+//! values: a checkpoint with all of it, and then the changes of each flush.
 
 use crate::error::StorageError;
 use crate::journal::{Mark, Ring};
@@ -26,12 +26,12 @@ pub(crate) const FORMAT: u8 = 11;
 /// A store keeps this format until it has something that needs feature level 2, so that a rollback works.
 pub(crate) const FORMAT_OF_LEVEL_1: u8 = 10;
 
-/// The documents of the store itself. The numbers of replicas begin at 1.
+/// The number for the store's own values in `DOCUMENTS`. The numbers of replicas begin at 1.
 pub(crate) const FORMAT_KEY: Key = (0, 0);
 pub(crate) const CATALOG_KEY: Key = (0, 1);
 const FILE_USE_KEY: Key = (0, 2);
 
-/// The document of a head block. The summaries of a replica have lower numbers.
+/// The key of an index block in `DOCUMENTS`. The summaries of a replica have lower numbers.
 pub(crate) const fn head_block_key(number: u64, id: HeadBlockId) -> Key {
     (number, 1 << 63 | id.0)
 }
@@ -69,7 +69,7 @@ pub(crate) struct Catalog {
     pub(crate) replicas: BTreeMap<u64, Listed>,
     /// The numbers of former replicas whose blocks are still to be removed.
     pub(crate) garbage: Vec<u64>,
-    /// A document of its own, which exactly the stores of [`FORMAT`] have.
+    /// A separate value in `DOCUMENTS`, which exactly the stores of [`FORMAT`] have.
     #[serde(skip)]
     pub(crate) file_use: Option<FileUse>,
 }
@@ -92,7 +92,7 @@ pub(crate) struct Listed {
 }
 
 impl Catalog {
-    /// Reads the catalog. Fails if the file has another format, or if both copies of a document are damaged.
+    /// Reads the catalog. Fails if the file has another format, or if both copies of a value are damaged.
     pub(crate) fn read(transaction: &ReadTransaction) -> Result<Self, StorageError> {
         match tables::read_document(transaction, FORMAT_KEY)?.value {
             FORMAT_OF_LEVEL_1 => Ok(tables::read_document(transaction, CATALOG_KEY)?.value),

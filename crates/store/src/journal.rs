@@ -76,7 +76,7 @@ impl Mark {
         Self { batch: self.batch + 1, sector: self.sector + sectors, previous: self.batch }
     }
 
-    /// The space in the ring between an earlier mark and this one.
+    /// The space in the ring between an earlier `Mark` and this one.
     pub(crate) const fn bytes_since(self, earlier: Self) -> u64 {
         (self.sector - earlier.sector) * SECTOR_BYTES as u64
     }

@@ -10,9 +10,8 @@
 //!                                  └───────► read ◄──────┘
 //! ```
 //!
-//! The store has two files. The *journal* takes each batch of changes with one sync. The redb file of
-//! *messages* gets many batches at once, sorted by partition.
-//! All calls block, and the caller provides the threads.
+//! The store has two files. The journal takes each batch of changes with one sync. The redb file `messages`
+//! gets many batches at once, sorted by partition. All calls block, and the caller provides the threads.
 //! `docs/internals/storage.md` explains the design and its rules.
 
 #![forbid(unsafe_code)]

@@ -1,11 +1,11 @@
 //! [`MessageStore`]: the replicas on disk of one node.
 //!
-//! A write appends one *batch* of changes to the journal, which is a ring in a file of fixed size, and then
-//! applies it in memory. A *flush* moves what many batches have changed to the file of messages, which frees
-//! their part of the ring. The *catalog* is the root of that file.
+//! A write appends one batch of changes to the journal, which is a ring in a file of fixed size, and then
+//! applies it in memory. A flush moves what many batches have changed to the file of messages, which frees
+//! their part of the ring. The catalog is the root of that file.
 //!
-//! The *head* of a topic names its last record. Heads are in memory up to a budget, and are *archived* in the
-//! file beyond that. The *context* is what the shards send with each request: the topic classes and the
+//! The index entry of a topic names its last record. Index entries are in memory up to a budget, and are
+//! archived in the file beyond that. The shards send a context with each request: the topic classes and the
 //! clock.
 
 mod block_cache;
@@ -164,13 +164,13 @@ impl MessageStore {
     }
 
     /// Whether these writes have to wait for a flush, which bounds the memory of unflushed messages and of
-    /// heads. If the volume has no space for a flush, they wait once they would fill three quarters of the
-    /// journal.
+    /// index entries. If the volume has no space for a flush, they wait once they would fill three quarters
+    /// of the journal.
     #[must_use]
     pub fn has_backlog<'a>(&self, writes: impl Iterator<Item = &'a Write>) -> bool {
         let state = lock(&self.state);
         if state.can_flush() {
-            // Maintenance needs the context of a write, so the first write never waits for heads.
+            // Maintenance needs the context of a write, so the first write never waits for index entries.
             let pressure = state
                 .context
                 .as_ref()
@@ -189,7 +189,7 @@ impl MessageStore {
     #[must_use]
     pub fn take_commits<'a>(&self, writes: impl Iterator<Item = &'a mut Write>) -> Vec<Write> {
         let state = lock(&self.state);
-        // A commit needs the heads of its topics, and space in the journal.
+        // A commit needs the index entries of its topics, and space in the journal.
         let has_room = Pressure::of(state.head_bytes, self.settings.topics_bytes_max) < Pressure::Full;
         if !has_room || !state.can_flush() {
             return Vec::new();
@@ -251,7 +251,7 @@ impl MessageStore {
         state.next_space_check = now + SPACE_INTERVAL;
         state.checked_bytes = state.metrics.written_bytes;
         // While publishes are refused there is no write, so only the maintenance can notice that the volume
-        // has space again. A crowded store must not wait long for its compactions either.
+        // has space again. A store that is short of space must not wait long for its compactions either.
         if state.status.space > Space::Enough || state.status.is_crowded {
             state.next_maintenance = state.next_maintenance.min(state.next_space_check);
         }

@@ -5,11 +5,12 @@
 //!
 //! ```text
 //!  Change ──► StoredLog ── flush ──► blocks:    the messages, by offset; repaired from another replica
-//!              heads                 summaries: tail, heads, sequence numbers and last values; stored twice
+//!             index entries          summaries: tail, index entries, sequence numbers and last values;
+//!                                               stored twice
 //! ```
 //!
-//! There is no index of messages by topic. Each record names the one before it in its topic, and the *head*
-//! of each topic names the last one. The heads are in memory until they fill their budget.
+//! There is no index of messages by topic. Each record names the one before it in its topic, and the index
+//! entry of each topic names the last one. The index entries are in memory until they fill their budget.
 //!
 //! A range of offsets always excludes its first bound (`after` or `from`) and includes its second one (`to`).
 //!
@@ -25,16 +26,18 @@
 //! | `reader` | follows the records of a topic, or scans the blocks |
 //! | `times` | finds the messages that are older than a time |
 //! | `pages` | reads pages for subscriptions |
+//! | `seek_index` | remembers where the pages of a topic's backlog end |
 //! | `matches` | keeps what pages need to know of the many topics of a filter |
 //! | `copies` | reads messages for other replicas |
 //! | `repair` | replaces a damaged block by the messages of another replica |
+//! | `incomplete` | lists the offsets at which a replica may lack messages |
 //! | `compaction` | removes the records that are no longer retained |
 //! | `moved` | hides and drops the topics that a split has moved to children |
 //! | `expiry` | estimates how many records have outlived their time to live |
 //! | `pace` | chooses the size and the moment of flushes |
 //! | `headroom` | decides whether the disk is nearly full |
-//! | `shortening` | decides how a crowded disk lowers the limits of topics |
-//! | `archive` | moves idle heads to the file, and finds them there |
+//! | `shortening` | decides how a filling disk lowers the limits of topics |
+//! | `archive` | moves idle index entries to the file, and finds them there |
 //! | `estimate` | estimates what a change of the classes would move |
 //! | `salvage` | copies what is left of a replica in a damaged file |
 

@@ -6,8 +6,8 @@ use std::time::Duration;
 /// Writes wait while the journal has this many times the bytes at which it is flushed.
 pub(crate) const BACKLOG_JOURNALS_MAX: usize = 2;
 
-/// A step of compactions may read this many times as much as its flush writes. A complete compaction reads
-/// two bytes for each one that it frees, so compactions gain on any load.
+/// A compaction step may read this many times as much as its flush writes. A complete compaction reads two
+/// bytes for each one that it frees, so compactions gain on any load.
 pub(crate) const COMPACTED_PER_FLUSHED: usize = 4;
 
 /// Sizes and times of the message store. The simulator uses very small ones.
@@ -16,7 +16,7 @@ pub struct StoreSettings {
     /// Free bytes on the volume below which publishes are refused. On a small volume it is a tenth of its
     /// size.
     pub reserve_bytes: u64,
-    /// Memory for the heads of topics, with their names. Further heads move to the file.
+    /// Memory for the index entries of topics, with their names. Further index entries move to the file.
     pub topics_bytes_max: usize,
     /// Memory for pages of the file of messages, beside the kernel's cache.
     pub cache_bytes: usize,
@@ -45,9 +45,9 @@ impl StoreSettings {
         self.cache_bytes / 4
     }
 
-    /// The most memory that the store takes, apart from the heads of its topics. Unflushed messages are held
-    /// as blocks, a flush copies them into pages, and a step of compactions keeps up to half of what it may
-    /// read.
+    /// The most memory that the store takes, apart from the index entries of its topics. Unflushed messages
+    /// are held as blocks, a flush copies them into pages, and a compaction step keeps up to half of what it
+    /// may read.
     #[must_use]
     pub const fn memory_bytes(&self) -> usize {
         self.cache_bytes

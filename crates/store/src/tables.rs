@@ -14,18 +14,18 @@ pub(crate) type Key = (u64, u64);
 /// The blocks of all replicas, by their last offsets.
 pub(crate) const BLOCKS: TableDefinition<'_, Key, &[u8]> = TableDefinition::new("blocks");
 
-/// Two copies of each *document*: a value of any size that no other node could supply. The key ends with the
+/// Two copies of each value that no other node could supply. It may have any size. The key ends with the
 /// number of a piece.
 const DOCUMENTS: [TableDefinition<'_, (Key, u32), &[u8]>; 2] =
     [TableDefinition::new("documents"), TableDefinition::new("copies")];
 
-/// Size of the pieces of a document. redb rounds the space of a large value up to a power of two.
+/// Size of the pieces of a value in `DOCUMENTS`. redb rounds the space of a large value up to a power of two.
 pub(crate) const PIECE_BYTES: usize = (64 << 10) - 128;
 
-/// A document that was read.
+/// A value that was read from `DOCUMENTS`.
 pub(crate) struct Document<T> {
     pub(crate) value: T,
-    /// The first copy is damaged and the value is from the second, so the document should be stored again.
+    /// The first copy is damaged and the value is from the second, so it should be stored again.
     pub(crate) has_damaged_copy: bool,
 }
 
@@ -78,18 +78,18 @@ pub(crate) fn decode<T: DeserializeOwned>(key: Key, bytes: &[u8]) -> Option<T> {
     postcard::from_bytes(bytes).ok()
 }
 
-/// Stores a document in place of any earlier one.
+/// Stores a value in `DOCUMENTS`, in place of any earlier one.
 pub(crate) fn put_document(
     transaction: &WriteTransaction,
     key: Key,
     value: &impl Serialize,
 ) -> Result<(), StorageError> {
-    // The earlier document may have had more pieces, which would otherwise stay.
+    // The earlier value may have had more pieces, which would otherwise stay.
     remove_documents(transaction, key, (key.0, key.1 + 1))?;
     add_document(transaction, key, value).map(drop)
 }
 
-/// Stores a document under a key that has none, and returns its size.
+/// Stores a value in `DOCUMENTS` under a key that has none, and returns its size.
 pub(crate) fn add_document(
     transaction: &WriteTransaction,
     key: Key,
@@ -105,7 +105,8 @@ pub(crate) fn add_document(
     Ok(bytes.len())
 }
 
-/// Reads the first intact copy of a document. It is an error if there is none, or if the key has no document.
+/// Reads the first intact copy of a value in `DOCUMENTS`. It is an error if there is none, or if the key has
+/// no value.
 pub(crate) fn read_document<T: DeserializeOwned>(
     transaction: &ReadTransaction,
     key: Key,
@@ -132,7 +133,7 @@ pub(crate) fn read_document<T: DeserializeOwned>(
     }))
 }
 
-/// Removes the documents from one key on, up to another that is not included.
+/// Removes the values in `DOCUMENTS` from one key on, up to another that is not included.
 pub(crate) fn remove_documents(
     transaction: &WriteTransaction,
     from: Key,

@@ -92,7 +92,7 @@ impl Node {
         self.restore().map(drop)
     }
 
-    /// Restarts the store with so little memory that it archives nearly all heads.
+    /// Restarts the store with so little memory that it archives nearly all index entries.
     fn keep_two_heads(&mut self) {
         self.settings.topics_bytes_max = 600;
         self.start().unwrap();
@@ -483,7 +483,7 @@ fn node_with_an_interrupted_topic() -> Node {
 }
 
 /// Damages the last `blocks` of that replica, and repairs only the very last. The other replica has deleted
-/// the head of the topic, and so names the message of the other topic as the one before.
+/// the index entry of the topic, and so names the message of the other topic as the one before.
 fn repair_with_a_wrong_predecessor(node: &mut Node, blocks: usize) {
     let count = stored_blocks(&node.files[MESSAGES].copy()).unwrap().len();
     (count - blocks..count).for_each(|block| node.damage_block(block, |block| block.len() - 10));

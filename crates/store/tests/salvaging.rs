@@ -138,7 +138,7 @@ fn damaged_journal_gives_the_copy_a_new_id() {
 }
 
 fn damage_summaries(node: &mut Node) {
-    // Only the heads in the summaries have a topic without a body after it.
+    // Only the index entries in the summaries have a topic without a body after it.
     node.edit(MESSAGES, |bytes| {
         let has = |page: &[u8], text: &[u8]| page.windows(text.len()).any(|window| window == text);
         for page in
@@ -165,7 +165,7 @@ fn rebuilt_replica_admits_that_any_topic_may_have_had_messages_in_a_lost_block()
     assert!(chunk.to > Offset(0));
 }
 
-/// Without the heads of that block, the rebuilt replica may name predecessors from before it.
+/// Without the index entries of that block, the rebuilt replica may name predecessors from before it.
 #[test]
 fn repair_from_a_rebuilt_replica_searches_its_lost_block_for_predecessors() {
     let mut node = Node::new(KEEP_ALL);

@@ -1,4 +1,4 @@
-//! A disk that fills shortens the largest topics down to their floors (F1 to F5).
+//! A disk that fills shortens the largest topics down to their minimum retention (F1 to F5).
 
 use super::{KEEP_ALL, MESSAGES, Node, PARTITION};
 use multibeam_model::class::{

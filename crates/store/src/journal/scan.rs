@@ -1,7 +1,7 @@
 //! [`Scan`]: the labels of all sectors of a journal, from which a start learns where the journal ends and why
 //! (D15).
 //!
-//! The *label* of a sector says which part of which batch it has. A disk writes a sector as a whole or not at
+//! The label of a sector says which part of which batch it has. A disk writes a sector as a whole or not at
 //! all, so a power loss leaves valid sectors of older batches, and only damage leaves invalid ones.
 
 use super::sector::{self, Label};
@@ -42,7 +42,7 @@ impl Scan {
         Ok(Self { ring, labels })
     }
 
-    /// The batch that begins at a mark and the number of its sectors, if it is complete.
+    /// The batch that begins at a `Mark` and the number of its sectors, if it is complete.
     pub(super) fn batch_at(&self, disk: &dyn Disk, mark: Mark) -> Result<Option<(Batch, u64)>, StorageError> {
         let Some(Label { count, .. }) = self.label(mark.sector).filter(|label| label.batch == mark.batch)
         else {
@@ -65,14 +65,14 @@ impl Scan {
         Ok(Some((batch, count.into())))
     }
 
-    /// Says why there is no complete batch at a mark.
+    /// Says why there is no complete batch at a `Mark`.
     pub(super) fn ending(&self, end: Mark) -> Ending {
         let valid = || self.labels.iter().flatten();
         if valid().next().is_none() {
             return Ending::Foreign;
         }
-        // The batch before the mark was synced, so its last sector can be older only in an older copy of the
-        // file.
+        // The batch before this position was synced, so its last sector can be older only in an older copy of
+        // the file.
         if end.previous > 0 && self.label(end.sector - 1).is_some_and(|label| label.batch < end.previous) {
             return Ending::Outdated;
         }

@@ -22,7 +22,7 @@ impl MessageStore {
         state.metrics.usage.map(|usage| state.room_for_copies(usage))
     }
 
-    /// The bytes that can be stored before the store is crowded, if each takes two in the file.
+    /// The bytes that can be stored before the store is short of space, if each takes two in the file.
     #[must_use]
     pub fn uncrowded_bytes(&self) -> Option<u64> {
         let StoreMetrics { usage, used_bytes, capacity_bytes, .. } = lock(&self.state).metrics;

@@ -82,7 +82,7 @@ impl State {
         if is_large && !is_behind { Priority::Low } else { Priority::Normal }
     }
 
-    /// Takes the changes of all replicas together with the mark in the journal, so that a start replays
+    /// Takes the changes of all replicas together with the position in the journal, so that a start replays
     /// exactly the batches that this flush lacks.
     fn begin_flush(&mut self, catalog: &mut Catalog) -> Changes {
         self.deferral.handle_flush();

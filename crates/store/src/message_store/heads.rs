@@ -1,11 +1,12 @@
-//! Keeps the heads of topics within their budget, and finds the archived ones that a batch needs (K3).
+//! Keeps the index entries of topics within their budget, and finds the archived ones that a batch needs
+//! (K3).
 //!
-//! The *head* of a topic names its last record, so a message can only be applied while that head is in
-//! memory. Idle heads are *archived*: they move to head blocks in the file.
+//! The index entry of a topic names its last record, so a message can only be applied while that index entry
+//! is in memory. Idle ones are archived in index blocks in the file.
 //!
-//! The thread that writes the journal looks archived entries up itself. A lookup on another thread would let
-//! the store's commit offset lag behind the shard's, which reads, snapshots and backups would all have to
-//! allow for.
+//! The thread that writes the journal looks archived index entries up itself. A lookup on another thread
+//! would let the store's commit offset lag behind the shard's, which reads, snapshots and backups would all
+//! have to allow for.
 
 use super::source::{ReplicaSource, Unreadable};
 use super::state::{Replica, State};
@@ -23,11 +24,11 @@ use std::sync::{Arc, MutexGuard};
 /// The distance between two levels of [`Pressure`] is an eighth of the budget, and at least this.
 const LEVEL_BYTES_MIN: usize = 32 << 10;
 
-/// How full the budget for heads is.
+/// How full the budget for index entries is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Pressure {
     None,
-    /// Over three quarters are used. The next maintenance archives heads.
+    /// Over three quarters are used. The next maintenance archives index entries.
     Archiving,
     /// Maintenance does not wait for its interval.
     Urgent,
@@ -49,11 +50,12 @@ impl Pressure {
 }
 
 impl State {
-    /// The memory that counts against the budget for heads. This visits all replicas.
+    /// The memory that counts against the budget for index entries. This visits all replicas.
     pub(super) fn count_head_bytes(&self, bytes_max: usize) -> usize {
         let bytes: usize = self.logs().map(|(_, log)| log.head_bytes()).sum();
         let directory_bytes: usize = self.logs().map(|(_, log)| log.directory_bytes()).sum();
-        // Moves would take too few heads for each block if the directories could use up the whole budget.
+        // Moves would take too few index entries for each block if the directories could use up the whole
+        // budget.
         bytes + directory_bytes.min(bytes_max / 2)
     }
 
@@ -61,8 +63,9 @@ impl State {
         Pressure::of(self.count_head_bytes(bytes_max), bytes_max)
     }
 
-    /// Applies a batch of the journal while no other thread uses the store. `read` returns a head block of
-    /// the file. The archived heads that the batch needs are loaded first. A start and a salvage use this.
+    /// Applies a batch of the journal while no other thread uses the store. `read` returns an index block of
+    /// the file. The archived index entries that the batch needs are loaded first. A start and a salvage use
+    /// this.
     pub(super) fn replay(
         &mut self,
         batch: &Batch,
@@ -84,7 +87,7 @@ impl State {
         }
     }
 
-    /// Brings the heads that a batch needs into memory. Returns those that have to be fetched first.
+    /// Brings the index entries that a batch needs into memory. Returns those that have to be fetched first.
     fn load_heads(
         &mut self,
         batch: &Batch,
@@ -93,7 +96,7 @@ impl State {
         let nothing = FetchedHeads::default();
         let mut all = BTreeMap::new();
         for (partition, change) in &batch.changes {
-            // A replica that this batch creates has no archived heads.
+            // A replica that this batch creates has no archived index entries.
             let Some(Replica { log, .. }) = self.replicas.get_mut(partition) else { continue };
             let mut missing: MissingHeads = all.remove(partition).unwrap_or_default();
             let bytes_before = log.head_bytes();
@@ -108,7 +111,7 @@ impl State {
 }
 
 impl MessageStore {
-    /// Locks the state at a moment at which it has all heads that a batch needs in memory.
+    /// Locks the state at a moment at which it has all index entries that a batch needs in memory.
     pub(super) fn lock_with_heads(&self, batch: &Batch) -> Result<MutexGuard<'_, State>, StorageError> {
         let mut fetched = BTreeMap::new();
         loop {
@@ -117,8 +120,8 @@ impl MessageStore {
             if missing.is_empty() {
                 return Ok(state);
             }
-            // The state must not be locked while the file is read. Maintenance may archive other heads
-            // meanwhile, so all are checked again.
+            // The state must not be locked while the file is read. Maintenance may archive other index
+            // entries meanwhile, so all are checked again.
             drop(state);
             for (partition, missing) in missing {
                 let mut source = ReplicaSource::new(self, partition).expect("only a write removes a replica");
@@ -128,10 +131,10 @@ impl MessageStore {
         }
     }
 
-    /// Archives heads of the replicas that have most, until enough memory is free or it has used the bytes of
-    /// one step. Returns whether it has done anything. The catalog has to be locked. This also deletes heads
-    /// that have long had no messages, as of the time `retention_clock_ms`. The caller has to flush the
-    /// result.
+    /// Archives index entries of the replicas that have most, until enough memory is free or it has used the
+    /// bytes of one step. Returns whether it has done anything. The catalog has to be locked. This also
+    /// deletes index entries that have long had no messages, as of the time `retention_clock_ms`. The caller
+    /// has to flush the result.
     pub(super) fn archive_heads(
         &self,
         context: &Context,
@@ -160,8 +163,8 @@ impl MessageStore {
         Ok(bytes > 0)
     }
 
-    /// The replica in which to archive next: the one with the most heads if memory is short, and otherwise
-    /// one with empty heads that are overdue for deletion.
+    /// The replica in which to archive next: the one with the most index entries if memory is short, and
+    /// otherwise one with empty index entries that are overdue for deletion.
     fn next_archived(&self, context: &Context, retention_clock_ms: u64) -> Option<PartitionId> {
         let state = lock(&self.state);
         let next = if state.head_pressure(self.settings.topics_bytes_max) > Pressure::None {

@@ -1,10 +1,9 @@
 //! Maintenance: all that changes the file of messages. Each step is one transaction of a bounded size.
 //!
-//! A *flush* stores what the batches of the journal have changed: new blocks, and a *summary* of each
-//! replica's state. A *checkpoint* merges the summaries of a replica. A *compaction* rewrites blocks without
-//! the messages that are no longer retained, and a *repair* replaces a block whose checksum is wrong. Ages
-//! are measured at the *retention clock*, which is the present time as far as the store believes its wall
-//! clock.
+//! A flush stores what the batches of the journal have changed: new blocks, and a summary of each replica's
+//! state. A checkpoint merges the summaries of a replica. A compaction rewrites blocks without the messages
+//! that are no longer retained, and a repair replaces a block whose checksum is wrong. Ages are measured by
+//! the retention clock.
 
 use super::flush::{Changes, Rewrites};
 use super::heads::Pressure;
@@ -184,8 +183,8 @@ impl MessageStore {
         Ok(())
     }
 
-    /// Prepares repairs, compactions and moves of heads, and stores their results with a flush if there are
-    /// any, or if a flush is due. Returns whether work is left.
+    /// Prepares repairs, compactions and moves of index entries, and stores their results with a flush if
+    /// there are any, or if a flush is due. Returns whether work is left.
     fn step(
         &self,
         catalog: &mut Catalog,
@@ -196,8 +195,8 @@ impl MessageStore {
     ) -> Result<bool, StorageError> {
         let Repairs { mut rewrites, replaced } = self.build_repairs(wall_ms)?;
         let is_compacting = self.compact(context, retention_clock_ms, wall_ms, &mut rewrites)?;
-        // The head of a topic names its last record. Idle heads move from memory to the file when their
-        // budget is short.
+        // The index entry of a topic names its last record. Idle index entries move from memory to the file
+        // when their budget is short.
         let has_archived = self.archive_heads(context, retention_clock_ms)?;
         let has_chores = |catalog: &Catalog| {
             let mut replicas = catalog.replicas.values();
@@ -306,7 +305,7 @@ impl MessageStore {
         drop(state);
         let mut read_bytes = 0;
         for partition in partitions {
-            // A compaction brings the heads of what it removes into memory.
+            // A compaction brings the index entries of what it removes into memory.
             if read_bytes >= step_bytes
                 || lock(&self.state).head_pressure(self.settings.topics_bytes_max) == Pressure::Full
             {
@@ -336,7 +335,8 @@ impl MessageStore {
             let result = replica::compact(&mut source, retention_clock_ms, wall_ms, &limits, &mut rewrite);
             let kept_bytes: usize = rewrite.blocks.iter().map(|block| block.bytes()).sum();
             match result {
-                // The blocks before one that needs a repair are compacted, and their heads already say so.
+                // The blocks before one that needs a repair are compacted, and their index entries already
+                // say so.
                 Ok(()) | Err(Unreadable::NeedsRepair(_)) if !rewrite.removed.is_empty() => {
                     debug!(
                         %partition,

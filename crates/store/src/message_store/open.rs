@@ -1,7 +1,7 @@
-//! The start of a store: it loads the summaries, replays the journal, and flushes it.
+//! The start of a store: it reads the catalog, loads the state of each replica from its summaries, replays
+//! the journal, and flushes it.
 //!
-//! The *summaries* of a replica have its state apart from its messages. The *journal* has the changes that
-//! were synced, but not *flushed* to the file of messages yet. The *catalog* is the root of that file.
+//! The journal has the changes that were synced, but not flushed to the file of messages yet.
 
 use super::state::State;
 use super::{MessageStore, lock};

@@ -4,9 +4,8 @@
 //! can't be read get a damaged block, which the node then repairs from another replica, or reports as a gap
 //! (D16).
 //!
-//! The *catalog* lists the replicas and their *summaries*, which have the state of a replica apart from its
-//! messages. A *head block* has the archived state of topics. A replica that has lost one of these is
-//! *rebuilt* from its blocks.
+//! A replica that has lost a summary of its state, or a block of archived index entries, is rebuilt from its
+//! blocks of messages.
 
 mod loose_pages;
 mod remains;
@@ -188,7 +187,7 @@ impl<'a> Writer<'a> {
         Ok(writer)
     }
 
-    /// Copies the blocks of a replica in order, and then its head blocks and a checkpoint. Returns its entry
+    /// Copies the blocks of a replica in order, and then its index blocks and a checkpoint. Returns its entry
     /// for the catalog.
     fn copy_replica(
         &mut self,

@@ -1,8 +1,8 @@
 //! [`ReplicaSource`]: finds the blocks of one replica in memory or in the file, and checks them.
 //!
 //! There are two kinds of damage. If only the checksum of a block is wrong, the keys still tell its range of
-//! offsets, and another replica can *repair* it while the node runs. If the structure of the file is wrong,
-//! such as a key or a page of redb, the damage is *fatal*: the node stops, and needs a salvage.
+//! offsets, and another replica can repair it while the node runs. If the structure of the file is wrong,
+//! such as a key or a page of redb, the damage is fatal: the node stops, and needs a salvage.
 
 use super::state::Replica;
 use super::{MessageStore, lock};
@@ -44,8 +44,8 @@ impl Unreadable {
     }
 }
 
-/// Access to the replica that a partition had when this was created. Once a write has deleted, reset or
-/// relabelled that replica, calls return [`Unreadable::Gone`].
+/// Access to the replica that a partition had when this was created. Once a write has deleted or reset that
+/// replica, or moved it to a new generation, calls return [`Unreadable::Gone`].
 pub(super) struct ReplicaSource<'a> {
     store: &'a MessageStore,
     partition: PartitionId,
@@ -156,8 +156,8 @@ impl Source for ReplicaSource<'_> {
         Err(Unreadable::NeedsRepair(damage))
     }
 
-    /// Returns a block of archived heads of topics, or `None` if it has been replaced. It is fatal if both of
-    /// its copies are damaged.
+    /// Returns a block of archived index entries of topics, or `None` if it has been replaced. It is fatal if
+    /// both of its copies are damaged.
     fn head_block(&mut self, id: HeadBlockId) -> Result<Option<Arc<HeadBlock>>, Unreadable> {
         if let Some(block) = self.with_log(|log| log.unflushed_head_block(id))? {
             return Ok(Some(block));
@@ -166,7 +166,7 @@ impl Source for ReplicaSource<'_> {
         match catch_damage(|| tables::read_document::<HeadBlock>(&self.store.messages.begin_read()?, key)) {
             Ok(Document { value, has_damaged_copy }) => {
                 let block = Arc::new(value);
-                // No other replica has the same head blocks, so the store repairs one from its own second
+                // No other replica has the same index blocks, so the store repairs one from its own second
                 // copy.
                 if has_damaged_copy {
                     tracing::debug!(

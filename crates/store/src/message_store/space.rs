@@ -1,7 +1,7 @@
 //! Derives from the space on the volume what the shards have to know.
 //!
-//! The *reserve* is the free space on the volume below which publishes are refused. Long before that, the
-//! store is *crowded*, and asks for lower limits.
+//! Publishes are refused once the free space on the volume falls below a reserve. Long before that, the store
+//! reports that it is short of space (`is_crowded`), and asks for lower limits.
 
 use super::state::State;
 use crate::disk::Usage;
@@ -38,7 +38,7 @@ impl State {
         room_bytes / taken * SAMPLE
     }
 
-    /// The size of all records, heads and summaries.
+    /// The size of all records, index entries and summaries.
     fn content_bytes(&self) -> u64 {
         self.logs().map(|(_, log)| log.bytes() + log.archive_bytes()).sum::<u64>() + self.summary_bytes
     }
@@ -79,7 +79,7 @@ impl State {
 
     /// Derives from the free space what the shards have to know: whether publishes are accepted, whether the
     /// node should get further replicas, which users have used up their share, and which limits are due. It
-    /// also counts the memory of the heads again. `usage` is `None` if the volume has no limit.
+    /// also counts the memory of the index entries again. `usage` is `None` if the volume has no limit.
     pub(super) fn set_usage(&mut self, usage: Option<Usage>, settings: &StoreSettings, now: Time) {
         self.metrics.usage = usage;
         self.head_bytes = self.count_head_bytes(settings.topics_bytes_max);

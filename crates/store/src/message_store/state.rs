@@ -1,7 +1,4 @@
 //! [`State`]: what the store keeps in memory.
-//!
-//! The *head* of a topic names its last record. The *retention clock* is the present time, as far as the
-//! store believes its wall clock.
 
 use super::block_cache::BlockCache;
 use super::retention_clock::RetentionClock;
@@ -38,7 +35,7 @@ pub struct StoreMetrics {
     pub used_bytes: u64,
     pub capacity_bytes: u64,
     pub topics: u64,
-    /// The memory of the heads of these topics.
+    /// The memory of the index entries of these topics.
     pub topic_bytes: u64,
     pub written_bytes: u64,
     pub flushes: u64,
@@ -114,7 +111,7 @@ pub(super) struct State {
     pub(super) next_space_check: Time,
     /// [`StoreMetrics::written_bytes`] at the last check of the space.
     pub(super) checked_bytes: u64,
-    /// The partition with which the next step of compactions begins.
+    /// The partition with which the next compaction step begins.
     pub(super) next_compacted: PartitionId,
 }
 
@@ -154,8 +151,8 @@ impl State {
         }
     }
 
-    /// Applies a batch that is synced or deferred. The heads that it needs must be in memory. `block_bytes`
-    /// is the size of the blocks of a replica that the batch creates.
+    /// Applies a batch that is synced or deferred. The index entries that it needs must be in memory.
+    /// `block_bytes` is the size of the blocks of a replica that the batch creates.
     pub(super) fn apply(&mut self, batch: &Batch, block_bytes: usize) {
         self.origin = batch.origin;
         for (partition, change) in &batch.changes {

@@ -1,7 +1,7 @@
 //! The write of a batch: it is synced in the journal, and then applied in memory.
 //!
-//! A standalone node *defers* the sync of some batches, see [`Deferral`](crate::replica::Deferral).
-//! The next synced batch *carries* their changes.
+//! A standalone node defers the sync of some batches, see [`Deferral`](crate::replica::Deferral). The next
+//! synced batch carries their changes.
 
 use super::state::State;
 use super::{MessageStore, lock};
@@ -120,7 +120,7 @@ impl MessageStore {
         if catalog_for_flush.is_none() {
             journal.append(&encoded)?;
         }
-        // This first reads the archived heads of the batch's topics from the file.
+        // This first reads the archived index entries of the batch's topics from the file.
         let mut state = self.lock_with_heads(&batch)?;
         state.apply(&batch, self.settings.compactions.block_bytes);
         state.applied = journal.end();

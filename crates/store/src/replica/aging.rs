@@ -1,9 +1,7 @@
 //! Finds out for the leader of a partition which of its messages have got too old, or have left their burst
 //! (D22).
 //!
-//! The leader states that in a *trim*, an entry of the log, so that all replicas remove the same messages.
-//! During its *burst*, a young message is retained even if its topic exceeds the limits. The *retention
-//! clock* is the present time, as far as the store believes its wall clock.
+//! The leader states that in a trim, so that all replicas remove the same messages.
 
 use super::reader::{Reader, Source};
 use super::stored_log::StoredLog;

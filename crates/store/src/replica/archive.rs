@@ -1,24 +1,22 @@
-//! [`Archive`]: the heads that have moved from memory to the file, so that a store can have more topics than
-//! fit into its memory (K3).
+//! [`Archive`]: the index entries that have moved from memory to the file, so that a store can have more
+//! topics than fit into its memory (K3).
 //!
 //! ```text
 //!  recent:  "a.1" ─────────────────────────────► "t.2" ─────────────────────────────►
-//!           │          head block 12           │ │          head block 13           │
+//!           │          index block 12          │ │          index block 13          │
 //!  base:    "a.1" ──────────► "m.7" ───────────► "t.2" ──────────► "w.5" ───────────►
-//!           │ head block 4  │ │ head block 9   │ │ head block 5  │ │ head block 6   │
+//!           │ index block 4 │ │ index block 9  │ │ index block 5 │ │ index block 6  │
 //! ```
 //!
-//! A *head block* has archived heads from its first name up to that of the next block of its [`Level`]. It
-//! never changes, but is replaced by blocks with new ids. Most heads are in *base* blocks. Up to ten of these
-//! form a *group*, which also has one *recent* block for the heads that have arrived since its base blocks
-//! were written. With a single level, an archive that is much larger than the memory would have to rewrite a
-//! whole block for every one or two heads. This is a log-structured merge-tree with two levels (O'Neil et
-//! al., 1996).
+//! Each [`HeadBlock`] has the archived index entries from its first name up to that of the next block of its
+//! [`Level`]. It never changes, but is replaced by blocks with new ids. Most index entries are in base
+//! blocks. Up to ten of these form a group, which also has one recent block for the index entries that have
+//! arrived since its base blocks were written. With a single level, an archive that is much larger than the
+//! memory would have to rewrite a whole block for every one or two index entries. This is a log-structured
+//! merge-tree with two levels (O'Neil et al., 1996).
 //!
-//! The *head* of a topic names its last record, and has its running totals.
-//!
-//! A head in memory takes precedence over a recent one, and that over one in a base block. The directory of
-//! all blocks stays in memory, and is stored in the summaries.
+//! An index entry in memory takes precedence over a recent one, and that over one in a base block. The
+//! directory of all blocks stays in memory, and is stored in the summaries.
 
 mod lookup;
 mod moves;
@@ -40,15 +38,16 @@ use std::sync::Arc;
 /// The memory of an entry in the directory, with a name of usual length and the unused capacity of the tree.
 const LISTED_BYTES: usize = 512;
 
-/// The size of a Bloom filter in words. For a block of 250 heads, about one absent name in 40 passes it.
+/// The size of a Bloom filter in words. For a block of 250 index entries, about one absent name in 40 passes
+/// it.
 const BLOOM_WORDS: usize = 32;
 const BLOOM_PROBES: usize = 4;
 
-/// Names a head block within its replica.
+/// Names an index block within its replica.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct HeadBlockId(pub u64);
 
-/// The two kinds of head blocks, in the order of their precedence. See the module's documentation.
+/// The two kinds of index blocks, in the order of their precedence. See the module's documentation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) enum Level {
     Recent,
@@ -59,7 +58,7 @@ pub(super) enum Level {
 /// its group, so it comes just before the base blocks of that.
 pub(super) type DirectoryKey = (SmolStr, Level);
 
-/// Encoded topic names with their heads, sorted by name.
+/// Encoded topic names with their index entries, sorted by name.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct HeadBlock {
     pub(super) level: Level,
@@ -67,7 +66,7 @@ pub struct HeadBlock {
     encoded: Vec<u8>,
 }
 
-/// What the directory says of a head block, so that most searches need not read it.
+/// What the directory says of an index block, so that most searches need not read it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Listing {
     pub(super) id: HeadBlockId,
@@ -76,7 +75,7 @@ pub(super) struct Listing {
     /// The highest [`Head::last`] and [`Head::start`].
     pub(super) last_max: Offset,
     pub(super) start_max: Offset,
-    /// The earliest time of a head without messages.
+    /// The earliest time of an index entry without messages.
     oldest_empty_ms: Option<u64>,
     /// A Bloom filter of the names, which saves the lookup for most new topics.
     bloom: Box<[u64; BLOOM_WORDS]>,
@@ -91,9 +90,10 @@ pub(super) struct Archive {
     /// The blocks that the next flush has to store, and those that it has to remove.
     pub(super) unflushed: BTreeMap<HeadBlockId, Arc<HeadBlock>>,
     pub(super) replaced: Vec<HeadBlockId>,
-    /// The name with which the next move begins. Moves go round the names in order, like the hand of a clock.
+    /// The name with which the next move begins. Moves go round the names in order, as in the clock
+    /// algorithm.
     hand: SmolStr,
-    /// No archived head without messages is older. It is exact whenever the hand has gone round.
+    /// No archived index entry without messages is older. It is exact whenever the clock hand has gone round.
     oldest_empty_ms: Option<u64>,
 }
 
@@ -182,7 +182,8 @@ impl Archive {
         self.blocks(Level::Base).is_empty()
     }
 
-    /// The first name and the number of heads of each base block. Those have most of the archived heads.
+    /// The first name and the number of index entries of each base block. Those have most of the archived
+    /// index entries.
     pub(super) fn base_blocks(&self) -> impl Iterator<Item = (&SmolStr, u64)> {
         self.blocks(Level::Base).iter().map(|(first, listing)| (first, listing.heads as u64))
     }
@@ -218,8 +219,8 @@ impl Archive {
         blocks.range::<str, _>((Unbounded, Included(name))).next_back().or_else(|| blocks.first_key_value())
     }
 
-    /// The blocks that may have the head of a topic, in the order of their precedence. A block whose Bloom
-    /// filter lacks the name certainly does not have it, and is left out.
+    /// The blocks that may have the index entry of a topic, in the order of their precedence. A block whose
+    /// Bloom filter lacks the name certainly does not have it, and is left out.
     fn blocks_of(&self, topic: &str, secret: CellKey) -> impl Iterator<Item = HeadBlockId> {
         let bits = bloom_bits(topic, secret);
         [Level::Recent, Level::Base].into_iter().filter_map(move |level| {

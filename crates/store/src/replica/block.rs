@@ -20,7 +20,7 @@ pub(super) struct Record<'a> {
     pub(super) prev: Offset,
     /// The totals of its topic, including this message.
     pub(super) totals: Totals,
-    /// If the message has QoS 0, the run of its topic up to and including it.
+    /// If the message has QoS 0, the [`Run`] of its topic up to and including it.
     pub(super) run: Option<Run>,
     pub(super) time_ms: u64,
     pub(super) topic: &'a str,
@@ -30,8 +30,8 @@ pub(super) struct Record<'a> {
     pub(super) body: &'a [u8],
 }
 
-/// How much one replica has stored for a topic so far. The difference to the topic's head tells how much came
-/// after a record.
+/// How much one replica has stored for a topic so far. The difference to the topic's index entry tells how
+/// much came after a record.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Totals {
     pub(super) messages: u64,
@@ -53,7 +53,7 @@ pub(super) struct Run {
 }
 
 impl Run {
-    /// The run after one more record.
+    /// The `Run` after one more record.
     pub(super) fn with(self, record: &Record<'_>) -> Self {
         let bytes = record.bytes() as u32;
         if record.properties.is_at_most_once() {
@@ -131,7 +131,7 @@ impl<'a> Record<'a> {
         self.totals == Totals::UNKNOWN
     }
 
-    /// The run of its topic, up to and including this record.
+    /// The [`Run`] of its topic, up to and including this record.
     pub(super) fn run_so_far(&self) -> Run {
         self.run.unwrap_or_else(|| Run::default().with(self))
     }

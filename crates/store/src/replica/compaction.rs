@@ -1,18 +1,17 @@
-//! Compactions: remove the records that are no longer retained, and so free their space.
+//! Compaction: removes the records that are no longer retained, and so frees their space.
 //!
 //! A compaction goes through the blocks from the oldest on, a few at a time. One for age ends at the first
 //! message that is young enough. A complete one runs when about half of the records have been displaced by
 //! newer ones and may no longer be young, when about half have outlived their time to live, and once a week
 //! to find damaged blocks. One also runs after a change of the classes has moved topics away, and after a
-//! repair that could not derive the totals of its records. A crowded store compactions sooner, see
-//! [`super::shortening`].
+//! repair that could not derive the totals of its records. A store that is short of space compacts sooner,
+//! see [`super::shortening`].
 //!
-//! What is retained follows from the *trims*, which the leader appends to the log. A record is *displaced*
-//! when later messages of its topic fill the limits, but stays as *surplus* while it is young, that is,
-//! within the time of a burst.
+//! What is retained follows from the trims, which the leader appends to the log. A record that later messages
+//! of its topic have pushed beyond the limits stays as surplus while it is young, that is, within the time of
+//! a burst.
 //!
-//! The *head* of a topic names its last record, and has its log start offset. An *incomplete* block replaces
-//! one that was damaged, and may lack messages.
+//! A block that replaces a damaged one may be marked as incomplete, because it may lack messages.
 
 use super::archive::{FetchedHeads, with_heads};
 use super::block::{Block, Blocks, Record};
@@ -199,7 +198,7 @@ impl StoredLog {
 
     /// Decides for each record of a block whether it stays. For the others, it raises the log start offset of
     /// their topic, and frees the share of their user. It also counts the remaining records for the estimates
-    /// of a complete compaction. `fetched` has the archived heads of its topics. Ages are measured at
+    /// of a complete compaction. `fetched` has the archived index entries of its topics. Ages are measured at
     /// `retention_clock_ms`, and removals are dated with `wall_ms`.
     fn remove_unretained(
         &mut self,
@@ -208,8 +207,8 @@ impl StoredLog {
         retention_clock_ms: u64,
         wall_ms: u64,
     ) -> Vec<bool> {
-        // The rule is taken under the same lock as the heads, because the limits may be raised during a
-        // compaction.
+        // The rule is taken under the same lock as the index entries, because the limits may be raised during
+        // a compaction.
         let rule = self.rule();
         let passed_ms = retention_clock_ms.min(rule.trims.present.time_ms);
         let mut stays = Vec::new();
@@ -222,8 +221,8 @@ impl StoredLog {
                 stays.push(false);
                 continue;
             }
-            // The head counts only committed messages. One in the tail displaces nothing, because a later
-            // leader may still discard it (D17). A topic without a head retains nothing.
+            // The index entry counts only committed messages. One in the tail displaces nothing, because a
+            // later leader may still discard it (D17). A topic without an index entry retains nothing.
             let is_retained = residence == Residence::Here
                 && head.is_some_and(|head| rule.retains(head, &record))
                 && !is_obsolete(&record, retention_clock_ms);
@@ -238,7 +237,7 @@ impl StoredLog {
                 self.header.bytes_by_user.subtract(user, record.share_bytes());
             }
             if !is_retained && let Some(head) = head.filter(|head| record.offset > head.start) {
-                // The head may be archived, and only one in memory can be changed.
+                // The index entry may be archived, and only one in memory can be changed.
                 self.load_head(record.topic, head.clone());
                 let is_spent = record.run.is_some() && record.offset <= rule.spent_to();
                 let removal = if is_expired || is_spent { Removal::Expired } else { Removal::Evicted };
@@ -296,8 +295,8 @@ pub fn compaction<S: Source>(
         let NextBlock { block, is_copy } = match compaction.next_block(source) {
             Ok(next) => next,
             Err(error) => {
-                // The heads already reflect the earlier blocks of this step, so their result is still stored
-                // below.
+                // The index entries already reflect the earlier blocks of this step, so their result is still
+                // stored below.
                 result = Err(error);
                 break;
             }

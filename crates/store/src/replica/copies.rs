@@ -1,7 +1,6 @@
 //! Copies: messages for a replica that catches up or has a damaged block.
 //!
-//! Backups read the same chunks. The *head* of a topic has the offset of its last message and its log start
-//! offset. A *compaction* removes the records that are no longer retained from the blocks.
+//! Backups read the same chunks.
 
 use super::block::Record;
 use super::matches::{self, SortKey, SortedTopics};
@@ -86,7 +85,8 @@ impl<S: Source> Reader<'_, S> {
 
     /// Adds to a chunk up to where its topics have lost messages, so that the receiver can report the same
     /// gaps. `removed` has what the scan has seen. What compactions have already removed is known only from
-    /// the heads. If that is too many topics, the chunk ends earlier, or is marked as uncertain in a repair.
+    /// the index entries. If that is too many topics, the chunk ends earlier, or is marked as uncertain in a
+    /// repair.
     fn add_removals(
         &mut self,
         chunk: &mut SnapshotChunk,
@@ -105,7 +105,7 @@ impl<S: Source> Reader<'_, S> {
             (chunk.from, end),
             listed_max,
         )?;
-        // This comes after the heads were read, so that it covers those that were deleted meanwhile.
+        // This comes after the index entries were read, so that it covers those that were deleted meanwhile.
         let (evicted_to, inherited_to) =
             self.source.with_log(|log| (log.header.evicted_to, log.header.inherited_to))?;
         if listed_to < end && is_repair {

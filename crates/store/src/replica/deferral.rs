@@ -1,8 +1,8 @@
 //! [`Deferral`]: decides which writes a standalone node answers without a sync (S1 to S5).
 //!
 //! Such a node has one journal, so a crash takes all of it back to the last sync. Only the cursors of clients
-//! escape. A synced *reservation* covers the offsets that deferred messages may get, and a start after a
-//! crash skips them, so that no position is given to two messages.
+//! escape. A synced reservation covers the offsets that deferred messages may get, and a start after a crash
+//! skips them, so that no position is given to two messages.
 //!
 //! ```text
 //!  journal:  … │ 7 8 reserve │ 9 10 11 12 reserve │         13 14 are deferred

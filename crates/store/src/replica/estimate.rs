@@ -1,6 +1,7 @@
-//! [`HeadScan`]: estimates from the heads of a replica what a change of the classes would move or delete.
+//! [`HeadScan`]: estimates from the index entries of a replica what a change of the classes would move or
+//! delete.
 //!
-//! It reads nothing from the file. A block of archived heads counts for the set of its first name.
+//! It reads nothing from the file. A block of archived index entries counts for the set of its first name.
 
 use super::stored_log::StoredLog;
 use multibeam_model::class::{Amounts, ClassId, Estimate, EstimateRequest, PartitionId, TopicSize};
@@ -8,7 +9,7 @@ use smol_str::SmolStr;
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
 
-/// The heads of one step. The store is locked meanwhile, for less than a millisecond.
+/// The index entries of one step. The store is locked meanwhile, for less than a millisecond.
 const STEP_HEADS: usize = 2048;
 
 /// A scan of one replica, in steps between which the replica may change.
@@ -90,8 +91,8 @@ impl HeadScan {
         }
     }
 
-    /// The heads do not tell what age and compactions have removed, so the amounts are scaled down if their
-    /// sum exceeds the size of the replica. Rounding up keeps a small amount from becoming none.
+    /// The index entries do not tell what age and compactions have removed, so the amounts are scaled down if
+    /// their sum exceeds the size of the replica. Rounding up keeps a small amount from becoming none.
     fn result(&self, log: &StoredLog) -> Estimate {
         let counted: u64 = self.by_set.values().map(|amounts| amounts.bytes).sum();
         let in_tail: usize = log.header.tail.iter().map(|entry| entry.topic.len() + entry.body.len()).sum();

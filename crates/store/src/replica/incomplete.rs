@@ -1,7 +1,7 @@
 //! [`IncompleteRanges`]: the offsets at which a replica may lack messages without knowing their topics.
 //!
-//! A replica that gives up one of its own blocks still has the heads and records that point into it, so
-//! only the readers of those topics meet the loss. A replica that has copied such a block never had those
+//! A replica that gives up one of its own blocks still has the index entries and records that point into it,
+//! so only the readers of those topics meet the loss. A replica that has copied such a block never had those
 //! pointers. It lists the range here, and every reader that passes it gets a gap for what is missing.
 //!
 //! A page ends before a listed range, and the next page scans it, so a reader gets one gap for each lost

@@ -1,12 +1,12 @@
 //! [`Matches`]: what reads need to know of the many topics of a filter or a replica, without visiting all
-//! their heads each time.
+//! their index entries each time.
 //!
-//! The *head* of a topic has the offset of its last message and its log start offset. Heads are in memory or
-//! in the head blocks of the archive.
+//! The index entry of a topic has the offset of its last message and its log start offset. Index entries are
+//! in memory or in the index blocks of the archive.
 //!
-//! The first read visits the heads and builds a *view* of them. If they are many, the view is kept and
-//! brought up to date with each change of a head, so that reading a backlog takes linear time however many
-//! topics there are. This is only a cache.
+//! The first read visits the index entries and builds a view of them. If they are many, the view is kept and
+//! brought up to date with each change of an index entry, so that reading a backlog takes linear time however
+//! many topics there are. This is only a cache.
 
 use super::archive::{HeadBlock, HeadBlockId, Level, Listing, read_head};
 use super::moved::Residents;
@@ -29,8 +29,8 @@ const RANKINGS_MAX: usize = 64;
 /// The windows that a replica keeps. Each takes about three bytes for every topic.
 const WINDOWS_MAX: usize = 8;
 
-/// A window has this part of the topics, up to a limit, so the heads are visited this often for a whole
-/// replay or snapshot.
+/// A window has this part of the topics, up to a limit, so the index entries are visited this often for a
+/// whole replay or snapshot.
 const WINDOW_PART: usize = 16;
 const WINDOW_TOPICS_MAX: usize = 1 << 16;
 
@@ -44,8 +44,8 @@ pub(super) struct SortedTopics {
     pub(super) complete_to: Offset,
 }
 
-/// The matching topics with the highest offsets. The offsets of a head only grow, so a topic that has left a
-/// list returns only when its head changes.
+/// The matching topics with the highest offsets. The offsets of an index entry only grow, so a topic that has
+/// left a list returns only when its index entry changes.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Ranking {
     /// By their last messages.
@@ -55,7 +55,7 @@ pub(super) struct Ranking {
     pub(super) shortened: [Listed; 3],
 }
 
-/// The offset of a head by which a [`Window`] sorts.
+/// The offset of an index entry by which a [`Window`] sorts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SortKey {
     LastMessage,
@@ -87,10 +87,10 @@ struct View {
     /// It may lack the topics whose offsets are not after this one.
     after: Offset,
     content: Content,
-    /// The heads that were visited for it.
+    /// The index entries that were visited for it.
     visits: usize,
-    /// It is dropped after so many changes of heads without a read, which cost as much as visiting the heads
-    /// again.
+    /// It is dropped after so many changes of index entries without a read, which cost as much as visiting
+    /// the index entries again.
     changes_left: u64,
 }
 
@@ -98,14 +98,15 @@ struct View {
 pub(super) struct Matches {
     /// The view that was read last comes last.
     views: VecDeque<View>,
-    /// The views that readers are building, by their serial numbers. They get the changes of heads too.
+    /// The views that readers are building, by their serial numbers. They get the changes of index entries
+    /// too.
     unfinished: BTreeMap<u64, View>,
     last_serial: u64,
-    /// The heads that it has visited so far, for tests.
+    /// The index entries that it has visited so far, for tests.
     pub(super) visits: usize,
 }
 
-/// The head block of each level that a reader has read last.
+/// The index block of each level that a reader has read last.
 #[derive(Default)]
 struct FetchedBlocks {
     by_level: BTreeMap<Level, (HeadBlockId, Arc<HeadBlock>)>,
@@ -143,7 +144,7 @@ pub(super) fn ranking<S: Source>(
     name: &TopicLogName,
     after: Offset,
 ) -> Result<Ranking, S::Error> {
-    // A single head is found by its name, so it needs no view.
+    // A single index entry is found by its name, so it needs no view.
     if name.has_one_topic() {
         let mut ranking = Ranking::default();
         if name.selects(&name.text)
@@ -218,11 +219,11 @@ fn read_view<S: Source, T>(
     if let Some(result) = kept {
         return Ok(result);
     }
-    // The lock is released for each head block. The view is registered first, so that it gets the changes of
-    // heads that it has already visited.
+    // The lock is released for each index block. The view is registered first, so that it gets the changes of
+    // index entries that it has already visited.
     let serial = source.with_log(|log| {
         let content = new(log.header.topics as usize);
-        // A ranking only leaves out archived heads.
+        // A ranking only leaves out archived index entries.
         let is_whole = log.archive.is_empty() && matches!(content, Content::Ranking(_));
         let after = if is_whole { Offset(0) } else { after };
         let matches = &mut log.matches;
@@ -259,11 +260,11 @@ fn read_view<S: Source, T>(
 }
 
 impl StoredLog {
-    /// Adds the heads from a name on to an unfinished view, until it needs a head block that is not
+    /// Adds the index entries from a name on to an unfinished view, until it needs an index block that is not
     /// `fetched`.
     ///
-    /// Memory and both levels of the archive are visited together for each range of names, so a head that
-    /// moves between them is never missed.
+    /// Memory and both levels of the archive are visited together for each range of names, so an index entry
+    /// that moves between them is never missed.
     fn visit_heads(&mut self, serial: u64, from: &str, fetched: &FetchedBlocks) -> Visited {
         let view = self.matches.unfinished.get_mut(&serial).expect("only its reader removes the view");
         let filter = view.name.as_ref().map_or(SmolStr::new_static(">"), |name| name.text.clone());
@@ -282,15 +283,15 @@ impl StoredLog {
             let is_in_range = |topic: &str| start <= topic && end.is_none_or(|end| topic < end);
             let (_, recent) =
                 self.archive.covering(Level::Recent, first).expect("each group has a recent block");
-            // The offsets of a head only grow. So if the view needs no recent head, it does not need their
-            // older versions either.
+            // The offsets of an index entry only grow. So if the view needs no recent index entry, it does
+            // not need their older versions either.
             let needed = [base, recent]
                 .into_iter()
                 .filter(|listing| is_in_range(&candidate) && view.may_need(listing));
             match needed.map(|listing| fetched.get(listing.id)).collect::<Result<Vec<_>, _>>() {
                 Ok(needed) => {
-                    // The recent block comes last, so its heads replace those of the base block. Heads in
-                    // memory are newer than both, and are visited below.
+                    // The recent block comes last, so its index entries replace those of the base block.
+                    // Index entries in memory are newer than both, and are visited below.
                     let mut heads = BTreeMap::new();
                     heads.extend(
                         needed.into_iter().flat_map(HeadBlock::heads).filter(|(topic, _)| is_in_range(topic)),
@@ -321,9 +322,9 @@ impl StoredLog {
 }
 
 impl Matches {
-    /// Applies the change of a topic's head to all views, and drops those that have not been read for too
-    /// many changes. `before` is the former head, if there was one in memory. Up to `evicted_to`, topics of
-    /// the replica may have had messages although they have no head.
+    /// Applies the change of a topic's index entry to all views, and drops those that have not been read for
+    /// too many changes. `before` is the former index entry, if there was one in memory. Up to `evicted_to`,
+    /// topics of the replica may have had messages although they have no index entry.
     pub(super) fn update(&mut self, topic: &str, before: Option<&Head>, head: &Head, evicted_to: Offset) {
         self.unfinished.values_mut().for_each(|view| view.update(topic, before, head, evicted_to));
         self.views.retain_mut(|view| {
@@ -351,7 +352,7 @@ impl Matches {
 }
 
 impl View {
-    /// Whether a head block may have a head that belongs into this view, so that it has to be read.
+    /// Whether an index block may have an index entry that belongs into this view, so that it has to be read.
     fn may_need(&self, listing: &Listing) -> bool {
         match self.content {
             Content::Window(Window { key: SortKey::LogStart, .. }) => listing.start_max > self.after,
@@ -359,12 +360,12 @@ impl View {
         }
     }
 
-    /// Adds a head while the view is being built.
+    /// Adds an index entry while the view is being built.
     fn add(&mut self, topic: &str, head: &Head, evicted_to: Offset) {
         self.update(topic, None, head, evicted_to);
     }
 
-    /// Replaces what the view has of a topic. `before` is its former head, if it had one in memory.
+    /// Replaces what the view has of a topic. `before` is its former index entry, if it had one in memory.
     fn update(&mut self, topic: &str, before: Option<&Head>, head: &Head, evicted_to: Offset) {
         if self.name.as_ref().is_some_and(|name| !name.selects(topic)) || self.residents.has_moved(topic) {
             return;
@@ -387,12 +388,12 @@ impl View {
 }
 
 impl SortKey {
-    /// The key of a head, or `None` if a window with this key leaves the head out.
+    /// The key of an index entry, or `None` if a window with this key leaves the index entry out.
     fn of(self, head: &Head, evicted_to: Offset) -> Option<Offset> {
         match self {
             Self::LastMessage => (!head.is_empty()).then_some(head.last),
-            // Every new topic starts where the deleted heads end. Its first message says so too, and there
-            // could be any number of them.
+            // Every new topic starts where the deleted index entries end. Its first message says so too, and
+            // there could be any number of them.
             Self::LogStart => (head.start > evicted_to || head.is_empty()).then_some(head.start),
         }
     }

@@ -106,8 +106,9 @@ impl StoredLog {
     pub(super) fn drop_moved(&mut self, record: &Record<'_>, head: Option<&Head>) {
         let user = self.cell_key.cells(record.properties.user());
         self.header.bytes_by_user.subtract(user, record.share_bytes());
-        // Raising the log start offset would record a loss, and so would deleting the head later. So the head
-        // becomes that of a topic which never had a message, and goes with a compaction of the archive.
+        // Raising the log start offset would record a loss, and so would deleting the index entry later. So
+        // the index entry becomes that of a topic which never had a message, and goes with a compaction of
+        // the archive.
         if let Some(head) = head.filter(|head| head.last > Offset(0)) {
             self.load_head(record.topic, head.clone());
             self.set_head(record.topic.into(), Head { creator: head.creator, ..Head::default() });

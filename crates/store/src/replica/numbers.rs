@@ -1,11 +1,10 @@
 //! Decides which sequence numbers a checkpoint keeps. As in memory, producers give up old numbers before any
 //! of them is evicted.
 //!
-//! A *checkpoint* is the merged state of a replica that a start loads. Its sequence numbers let the replica
-//! recognize the retry of a publish that it has already stored.
+//! After a start, these numbers let the replica recognize the retry of a publish that it has already stored.
 //!
-//! An *unordered* producer is that of an MQTT session at QoS 2. An idempotency key counts as a producer too,
-//! and is *young* while its window lasts.
+//! The producer of an MQTT session at QoS 2 may use its numbers in any order. An idempotency key counts as a
+//! producer too, and is treated as recent while its window lasts.
 
 use multibeam_model::identity::{is_idempotency_key, is_unordered};
 use multibeam_model::replica_message::{StoredNumber, numbers_kept_max, numbers_kept_min};

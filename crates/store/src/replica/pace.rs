@@ -3,9 +3,9 @@
 //! When publishers are faster than the disk, each write waits for the end of a flush. A slow disk therefore
 //! needs small ones, or publishes would pass their deadlines.
 //!
-//! A flush stores the uncommitted *tail* of a log twice, and a later one stores it again in blocks. So a
-//! flush that would be mostly tails waits for their commits ([`CommitWait`]), and those pass the writes that
-//! wait for a flush ([`Write::take_commits`]).
+//! A flush stores the uncommitted tail of a log twice, and a later one stores it again in blocks. So a flush
+//! that would be mostly tails waits for their commits ([`CommitWait`]), and those pass the writes that wait
+//! for a flush ([`Write::take_commits`]).
 
 use multibeam_model::Time;
 use std::time::Duration;

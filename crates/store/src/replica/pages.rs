@@ -1,15 +1,12 @@
-//! Pages from the disk: the same answers that `log/pages.rs` gives from memory.
+//! Pages from the disk: the same answers that the broker's `log::pages` gives from memory.
 //!
 //! If only a few matching topics have messages after the cursor, their records are followed backwards from
-//! their heads, or from [seek points](super::seek_index). If none has, no block is read. If they are many, or
-//! have much of the partition, the blocks are scanned forwards from the cursor.
+//! their index entries, or from [seek points](super::seek_index). If none has, no block is read. If they are
+//! many, or have much of the partition, the blocks are scanned forwards from the cursor.
 //!
-//! A page also states its *losses*: up to where matching messages are gone, which the subscriber gets as a
-//! gap. A *replay* is the part of a subscription that was published before it began. Compactions and writes
-//! go on during a read, so the order in which it looks at heads and blocks matters.
-//!
-//! The *head* of a topic has the offset of its last message and its log start offset. A *compaction* removes
-//! the records that are no longer retained. A *baseline* records what was retained when a replay began.
+//! A page also states its losses: up to where matching messages are gone, which the subscriber gets as a gap.
+//! Compactions and writes go on during a read, so the order in which it looks at index entries and blocks
+//! matters. A `Baseline` says what was retained when a replay began.
 
 use super::archive::{read_head, with_heads};
 use super::block::{Block, Record};
@@ -31,8 +28,8 @@ use tracing::debug;
 /// A filter is read by following the records of each topic if at most this many have messages for it.
 const FOLLOWED_TOPICS_MAX: usize = RANKED_MAX - 1;
 
-/// The most topics with compacted messages that a page compares with what a group has done. With more, all of
-/// those messages count as lost.
+/// The most topics with messages removed by compactions that a page compares with what a group has done. With
+/// more, all of those messages count as lost.
 const SHORTENED_MAX: usize = 4096;
 
 /// A scan reads this many records for about the cost of one step along a chain.
@@ -135,14 +132,15 @@ impl<'a> LossCounter<'a> {
             head.last > start.end || removed_ms >= start.time_ms || is_trimmed
         };
         let mut losses = Losses::known(to, !self.rule.is_empty(head));
-        // These messages are already compacted, and the head knows which of them had expired.
+        // A compaction has already removed these messages, and the index entry knows which of them had
+        // expired.
         if to <= head.start {
             losses.overflow_to = to.min(head.overflow_to());
         } else if head.run.first <= head.start && to <= self.rule.spent_to() {
-            // All later ones have QoS 0 and are spent, which is no loss either.
+            // All later ones have QoS 0 and are past their burst, which is no loss either.
             losses.overflow_to = head.overflow_to();
         }
-        // The head of a topic that was evicted as a whole begins again where the evicted topics end.
+        // The index entry of a topic that was evicted as a whole begins again where the evicted topics end.
         if to > self.evicted_to {
             self.gone = self.gone.including(losses);
         }
@@ -215,11 +213,11 @@ impl<S: Source> Reader<'_, S> {
         }
         let inherited_to = self.inherited_to(name, after)?;
         let mut page = self.read_messages(request, page, &mut counter)?;
-        // This comes after the heads were read, so that it covers those that were evicted meanwhile.
+        // This comes after the index entries were read, so that it covers those that were evicted meanwhile.
         let (evicted_to, removed_ms) =
             self.source.with_log(|log| (log.header.evicted_to, log.header.compactions.removed_ms()))?;
-        // Topics without a head may have had matching messages up to `evicted_to`. That is no loss for a
-        // replay if nothing was removed since it began.
+        // Topics without an index entry may have had matching messages up to `evicted_to`. That is no loss
+        // for a replay if nothing was removed since it began.
         if !is_first_page && counter.replay.as_ref().is_none_or(|start| start.time_ms <= removed_ms) {
             counter.add_uncertain(evicted_to.max(inherited_to));
         }
@@ -286,17 +284,19 @@ impl<S: Source> Reader<'_, S> {
     }
 
     /// Up to where the topics of a name may have had messages that a parent in memory has evicted. It has to
-    /// come before the other heads are read, because the topic may get its head meanwhile.
+    /// come before the other index entries are read, because the topic may get its index entry meanwhile.
     fn inherited_to(&mut self, name: &TopicLogName, after: Offset) -> Result<Offset, S::Error> {
         let inherited_to = self.source.with_log(|log| log.header.inherited_to)?;
-        // A head that was copied from the parent has its exact losses. A later one begins at that offset.
+        // An index entry that was copied from the parent has its exact losses. A later one begins at that
+        // offset.
         let is_exact = inherited_to > after
             && name.has_one_topic()
             && read_head(self.source, &name.text)?.is_some_and(|head| head.start != inherited_to);
         Ok(if is_exact { Offset(0) } else { inherited_to })
     }
 
-    /// The heads of the matching topics that have had messages after an offset, unless there are many.
+    /// The index entries of the matching topics that have had messages after an offset, unless there are
+    /// many.
     fn few_heads(
         &mut self,
         name: &TopicLogName,
@@ -312,8 +312,8 @@ impl<S: Source> Reader<'_, S> {
     }
 
     /// Whether so many messages of these topics are found sooner by a scan that begins with the block of an
-    /// offset than by following the topics back from their heads. It assumes that their messages are spread
-    /// evenly. If that is wrong, one request scans in vain, and the next one decides anew.
+    /// offset than by following the topics back from their index entries. It assumes that their messages are
+    /// spread evenly. If that is wrong, one request scans in vain, and the next one decides anew.
     fn is_scan_cheaper(
         &mut self,
         heads: &[(SmolStr, Head)],
@@ -325,7 +325,7 @@ impl<S: Source> Reader<'_, S> {
             |head: &Head| messages(head) * head.last.0.saturating_sub(at.0) as f64 / head.last.0 as f64;
         let steps: f64 = heads.iter().map(|(_, head)| later(head)).sum();
         let share = heads.iter().map(|(_, head)| messages(head)).sum::<f64>() / self.end.0 as f64;
-        // Only the heads tell that nothing follows, so a scan would read on in vain.
+        // Only the index entries tell that nothing follows, so a scan would read on in vain.
         let has_fallen_silent = heads.iter().all(|(_, head)| head.last.0 < at.0.midpoint(self.end.0));
         let seems_cheaper = !has_fallen_silent
             && steps >= FOLLOWED_STEPS_MIN
@@ -341,7 +341,7 @@ impl<S: Source> Reader<'_, S> {
         Ok(self.source.block(at)?.records().any(is_wanted))
     }
 
-    /// The present heads of the listed topics, without those that have been deleted.
+    /// The present index entries of the listed topics, without those that have been deleted.
     fn heads_of(&mut self, listed: &Listed) -> Result<Vec<(SmolStr, Head)>, S::Error> {
         with_heads(self.source, listed.iter().map(|(_, topic)| topic.as_str()), |log, fetched| {
             listed.iter().filter_map(|(_, topic)| Some((topic.clone(), log.head(topic, fetched)?))).collect()
@@ -371,8 +371,8 @@ impl<S: Source> Reader<'_, S> {
             let seek_point = self.source.with_log(|log| log.seek_index.next(&topic, after))?;
             let mut walk = self.follow_topic(&topic, &head, after, seek_point.unwrap_or(head.last))?;
             if seek_point.is_some() && walk.records.is_empty() {
-                // The seek point is not retained any more, and only the head leads to the end of what is
-                // lost.
+                // The seek point is not retained any more, and only the index entry leads to the end of what
+                // is lost.
                 walk = self.follow_topic(&topic, &head, after, head.last)?;
             }
             // An abandoned walk leaves seek points too, so that the next one gets further back.
@@ -589,7 +589,7 @@ impl<S: Source> Reader<'_, S> {
         Ok(page)
     }
 
-    /// The heads of the topics that decide up to where a request has lost messages by compactions.
+    /// The index entries of the topics that decide up to where a request has lost messages by compactions.
     fn shortened_heads(&mut self, request: &PageRequest) -> Result<Vec<(SmolStr, Head)>, S::Error> {
         let name = &request.name;
         let after = request.after.offset;
@@ -634,13 +634,13 @@ impl<S: Source> Reader<'_, S> {
                 Followed::NeedsScan => self.scan_recent(name, count, start, to),
             },
             Seek::Since(time_ms) => {
-                // If the heads show that all matching messages are older, no block has to be read.
+                // If the index entries show that all matching messages are older, no block has to be read.
                 let has_only_older = match self.few_heads(name, after)? {
                     Followed::Found(heads) => heads.iter().all(|(_, head)| head.time_ms < time_ms),
                     Followed::NeedsScan => false,
                 };
-                // This comes after the heads were read. An evicted topic has no head, but may have had later
-                // messages. The heads do not cover an incomplete range either.
+                // This comes after the index entries were read. An evicted topic has no index entry, but may
+                // have had later messages. The index entries do not cover an incomplete range either.
                 let untracked_to =
                     self.source.with_log(|log| log.header.unknown_to().max(log.header.incomplete.end()))?;
                 let has_nothing = has_only_older && untracked_to <= after;

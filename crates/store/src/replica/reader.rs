@@ -1,7 +1,7 @@
 //! [`Reader`]: the two ways through the records of a replica, by topic and by offset.
 //!
-//! Each record names the one before it in its topic, so the records of a topic form a *chain* that begins at
-//! its *head*. Following a chain reads only blocks that have such records. A *scan* reads all blocks in
+//! Each record names the one before it in its topic, so the records of a topic form a chain that begins at
+//! its index entry. Following a chain reads only blocks that have such records. A scan reads all blocks in
 //! order.
 
 use super::archive::{HeadBlock, HeadBlockId, with_heads};
@@ -37,7 +37,7 @@ const SCAN_BYTES_PER_STEP: usize = 256;
 /// What reading a block counts for, beside its records.
 pub(super) const BLOCK_OVERHEAD: usize = 256;
 
-/// What the lookup of an archived head counts for.
+/// What the lookup of an archived index entry counts for.
 pub(super) const LOOKUP_BYTES: usize = 512;
 
 /// Access to one generation of a replica, which other threads change meanwhile.
@@ -51,8 +51,8 @@ pub trait Source {
     /// See [`Source::Error`].
     fn block(&mut self, offset: Offset) -> Result<Arc<Block>, Self::Error>;
 
-    /// A block of archived heads, whose checksum has been checked. It may return `None` if the block has been
-    /// replaced.
+    /// A block of archived index entries, whose checksum has been checked. It may return `None` if the block
+    /// has been replaced.
     ///
     /// # Errors
     /// See [`Source::Error`].
@@ -117,7 +117,7 @@ pub(super) struct Reader<'a, S> {
 
 /// What a scan meets.
 pub(super) enum Scanned<'a> {
-    /// A record with the head of its topic.
+    /// A record with the index entry of its topic.
     Record(Record<'a>, &'a Head),
     /// A block up to this offset that may lack messages. It comes before the records of that block.
     Incomplete(Offset),
@@ -190,8 +190,8 @@ impl<S: Source> Reader<'_, S> {
                 offsets_of_blocks += block.to.0 - block.from.0;
             }
             match block.record(offset).filter(|record| record.topic == topic) {
-                // The record was lost to damage, or has just been compacted, or a repair has not yet found
-                // the true predecessor. Earlier ones may still be retained, and only a scan finds them.
+                // The record was lost to damage, or a compaction has just removed it, or a repair has not yet
+                // found the true predecessor. Earlier ones may still be retained, and only a scan finds them.
                 None => return Ok(ChainEnd::Abandoned),
                 Some(record) if self.rule.retains(head, &record) => {
                     if visit(&record).is_break() {
@@ -244,9 +244,9 @@ impl<S: Source> Reader<'_, S> {
         SCAN_BYTES_PER_STEP * self.read.step as usize
     }
 
-    /// The records of the selected topics in a block, after one offset and up to another, each with the head
-    /// of its topic. It leaves out the topics that have moved to a child, and adds the cost of its lookups to
-    /// `read_bytes`.
+    /// The records of the selected topics in a block, after one offset and up to another, each with the index
+    /// entry of its topic. It leaves out the topics that have moved to a child, and adds the cost of its
+    /// lookups to `read_bytes`.
     pub(super) fn select<'b>(
         &mut self,
         block: &'b Block,
@@ -266,7 +266,7 @@ impl<S: Source> Reader<'_, S> {
         with_heads(self.source, records.iter().map(|record| record.topic), |log, fetched| {
             *read_bytes += LOOKUP_BYTES * fetched.len();
             let with_head = |record: &Record<'b>| {
-                // Only the head of a topic that retains nothing is deleted.
+                // Only the index entry of a topic that retains nothing is deleted.
                 let deleted = Head { last: record.offset, start: record.offset, ..Head::default() };
                 (*record, log.head(record.topic, fetched).unwrap_or(deleted))
             };

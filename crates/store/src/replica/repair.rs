@@ -5,9 +5,8 @@
 //! If a neighbour is damaged too, a compaction derives them after all repairs. The predecessor of a record
 //! may differ between replicas as well, and is corrected at the same time.
 //!
-//! The totals of a record count the messages and bytes of its topic up to it. The *head* of a topic names its
-//! last record, and has its present totals. A *run* is a message without QoS 0, together with those with QoS
-//! 0 that follow it.
+//! The totals of a record count the messages and bytes of its topic up to it. The index entry of a topic has
+//! its present totals.
 //!
 //! If the totals cannot be derived within the limit of blocks, or need a message that some replica has lost,
 //! the repaired messages stay beyond the limits of their topic until a compaction removes a later one. While
@@ -29,9 +28,9 @@ use std::sync::Arc;
 pub(super) const BLOCKS_READ_MAX: usize = 4096;
 
 /// Builds the replacement for the damaged block that begins where the chunk does. The chunk may end before
-/// the block, which then stays as the damaged block of the remaining offsets. No heads may be archived
-/// meanwhile. This also raises the log start offsets of the topics whose messages the chunk reports as
-/// removed, as of the time `wall_ms`. The caller has to store the result with the next flush.
+/// the block, which then stays as the damaged block of the remaining offsets. No index entries may be
+/// archived meanwhile. This also raises the log start offsets of the topics whose messages the chunk reports
+/// as removed, as of the time `wall_ms`. The caller has to store the result with the next flush.
 ///
 /// # Errors
 /// Those of the source, except that it does without other blocks that it can't read.
@@ -53,8 +52,8 @@ pub fn repair<S: Source>(source: &mut S, chunk: &SnapshotChunk, wall_ms: u64) ->
 
     let mut records = Vec::new();
     for Retained { offset, prev, entry } in &chunk.retained {
-        // A topic without a head retains nothing here. Its record would tell a copy that retention has
-        // removed the message, even if this replica has in fact never had it.
+        // A topic without an index entry retains nothing here. Its record would tell a copy that retention
+        // has removed the message, even if this replica has in fact never had it.
         if read_head(source, &entry.topic)?.is_some() {
             records.push(Record::of(entry, *offset, *prev));
         }
@@ -70,8 +69,8 @@ pub fn repair<S: Source>(source: &mut S, chunk: &SnapshotChunk, wall_ms: u64) ->
     block.to = chunk.to;
     // The other replica can't say for all topics what they had in this range.
     let source_lacks_topics = chunk.evicted_to > chunk.from;
-    // A repair brings no heads back. If this replica never had the messages, it drops those of topics that it
-    // does not know, so their readers still need a gap.
+    // A repair brings no index entries back. If this replica never had the messages, it drops those of topics
+    // that it does not know, so their readers still need a gap.
     let may_lack_heads = source.with_log(|log| log.header.incomplete.overlaps(chunk.from, chunk.to))?;
     block.is_incomplete = source_lacks_topics || may_lack_heads;
     Ok(Rewrite { removed: Vec::new(), blocks: vec![Arc::new(block)] })
@@ -199,7 +198,7 @@ impl<'a, S: Source> Neighbours<'a, S> {
         }
     }
 
-    /// The totals and the run that a topic had before its repaired records, of which there is at least one.
+    /// The totals and the `Run` that a topic had before its repaired records, of which there is at least one.
     fn state_before(
         &mut self,
         head: &Head,
@@ -211,8 +210,8 @@ impl<'a, S: Source> Neighbours<'a, S> {
             return Err(Obstacle::Permanent);
         }
         let first = &records[0];
-        // The run of a record with QoS 0 can only be derived from its predecessor. Without the run it would
-        // be displaced, and removing it would also remove the first message of the run.
+        // The `Run` of a record with QoS 0 can only be derived from its predecessor. Without that, the record
+        // would be displaced, and removing it would also remove the first message of the `Run`.
         let needs_run = first.properties.is_at_most_once();
         if first.prev > head.start {
             match self.read(first.prev)?.filter(|before| before.topic == first.topic) {
@@ -228,7 +227,7 @@ impl<'a, S: Source> Neighbours<'a, S> {
                 }
             }
         }
-        // Without the totals of a predecessor, they are computed backwards: from the head to the last
+        // Without the totals of a predecessor, they are computed backwards: from the index entry to the last
         // repaired record, and then before the first one.
         let last = records[records.len() - 1].offset;
         let mut offset = head.last;

@@ -1,17 +1,16 @@
 //! [`Rule`]: decides which records of a replica are retained (D22).
 //!
-//! The leader states the limits of the class, and the offsets up to which messages are too old, in *trims*,
-//! which are entries of the log. During its *burst*, a young message is retained even beyond the limits. A
-//! *run* is a message without QoS 0, together with those with QoS 0 that follow it in its topic. A class
-//! that shortens its topics keeps a message with QoS 0 only during its burst, or for the sake of its run.
-//! Afterwards it is *spent*.
+//! The leader states the limits of the class, and the offsets up to which messages are too old, in trims.
+//! During its burst, a young message is retained even beyond the limits. A message without QoS 0 and those
+//! with QoS 0 that follow it in its topic form a [`Run`](super::block::Run). A class that shortens its topics
+//! keeps a message with QoS 0 only during its burst, or for the sake of its `Run`.
 //!
 //! The rule depends only on the committed log. Reads apply it, so it does not matter when a compaction
 //! removes the other records.
 //!
-//! Replicas may differ in one case: messages with QoS 0 whose run began with a message that was freed early,
-//! because it had expired or was the marker of a purge. A replica that has since copied or repaired the
-//! topic, or deleted its index entry, keeps them only within the limit.
+//! Replicas may differ in one case: messages with QoS 0 whose `Run` began with a message that was freed
+//! early, because it had expired or was the marker of a purge. A replica that has since copied or repaired
+//! the topic, or deleted its index entry, keeps them only within the limit.
 
 use super::block::{Record, Run, Totals};
 use super::stored_log::StoredLog;
@@ -48,7 +47,7 @@ impl Rule {
         head.is_empty() || head.last <= self.trims.present.aged_to || (is_last_spent && !is_run_kept())
     }
 
-    /// The messages with QoS 0 up to here are spent, unless their run keeps them.
+    /// The messages with QoS 0 up to here are no longer retained, unless their `Run` keeps them.
     pub(super) fn spent_to(&self) -> Offset {
         let Trim { limits, burst_to, .. } = self.trims.present;
         if limits.frees_spent() { burst_to } else { Offset(0) }
@@ -65,7 +64,7 @@ impl Rule {
     fn allows(&self, head: &Head, message: Candidate) -> bool {
         let allows = |trim: &Trim| message.is_kept(trim.limits, head.totals, trim.burst_to);
         // What former limits had displaced when they were replaced stays removed. Otherwise raising the
-        // limits would bring messages back on the replicas that have not compacted them yet.
+        // limits would bring messages back on the replicas that have not removed them in a compaction yet.
         let has_allowed = |former: &FormerLimits| {
             let totals =
                 head.totals_before(former.replaced_at).filter(|_| message.offset < former.replaced_at);
@@ -85,7 +84,7 @@ impl Rule {
     }
 
     /// The bytes that the limit would have to fall below to remove a record that [fits](Rule::fits). `None`
-    /// if the floor of its class keeps it.
+    /// if the minimum retention of its class keeps it.
     pub(super) fn bytes_to_keep(&self, head: &Head, record: &Record<'_>) -> Option<u64> {
         let limits = self.trims.present.limits;
         let lowest = super::shortening::with_lowest_bytes(limits)?;
@@ -130,7 +129,7 @@ impl Candidate {
         std::iter::once(own).chain(record.run.and_then(|run| Self::first_of(run, totals)))
     }
 
-    /// The first message of a run that has led to these totals.
+    /// The first message of a `Run` that has led to these totals.
     fn first_of(run: Run, totals: Totals) -> Option<Self> {
         (run.first > Offset(0)).then(|| Self {
             offset: run.first,

@@ -1,8 +1,8 @@
 //! [`SalvagedLog`]: builds a replica anew from the summaries and the blocks that can still be read.
 //!
-//! A *summary* has the state of a replica apart from its messages, or the changes of that state. It includes
-//! the *head* of each topic, which names its last record. Idle heads are archived in *head blocks*, of which
-//! the *recent* ones take precedence over the *base* ones.
+//! A summary has the state of a replica apart from its messages, or the changes of that state, including the
+//! index entries. Of the blocks of archived index entries, the recent ones take precedence over the base
+//! ones.
 //!
 //! Without a summary or a block of archived index entries, a salvage needs all index entries of that replica
 //! in memory. If D19 chooses a rebuilt replica to lead, cursors from before any offset without a message get
@@ -27,11 +27,11 @@ use std::time::Duration;
 pub struct SalvagedLog {
     summary: Summary,
     cell_key: CellKey,
-    /// Some summaries are lost, so the heads and the last values have to be taken from the records.
+    /// Some summaries are lost, so the index entries and the last values have to be taken from the records.
     lacks_summaries: bool,
     messages: u64,
     /// The topics of the last recent block that was counted. The base blocks that follow it may have older
-    /// heads of them.
+    /// index entries of them.
     recent_topics: BTreeSet<SmolStr>,
 }
 
@@ -50,7 +50,7 @@ impl SalvagedLog {
         (Self::new(summary, log.cell_key), blocks)
     }
 
-    /// Begins with those summaries of a replica that could be read, to which the readable head blocks were
+    /// Begins with those summaries of a replica that could be read, to which the readable index blocks were
     /// added. The replica is marked as rebuilt, so it is copied anew once a leader sends it messages.
     #[must_use]
     pub fn incomplete(mut summary: Summary, generation: Generation, cell_key: CellKey) -> Self {
@@ -63,14 +63,14 @@ impl SalvagedLog {
         summary.header.trims.present.limits = Limits::default();
         summary.header.early_trim = None;
         if !std::mem::take(&mut summary.directory).is_empty() {
-            // A lost head block may have had the only trace of removed messages.
+            // A lost index block may have had the only trace of removed messages.
             summary.header.evicted_to = summary.header.evicted_to.max(summary.header.compactions.removed.0);
         }
         Self { lacks_summaries: true, ..Self::new(summary, cell_key) }
     }
 
     fn new(mut summary: Summary, cell_key: CellKey) -> Self {
-        // These are counted again while copying, because some blocks and heads may be lost.
+        // These are counted again while copying, because some blocks and index entries may be lost.
         summary.header.compactions.bytes = 0;
         summary.header.bytes_by_user = UserAmounts::default();
         summary.header.topics = 0;
@@ -83,13 +83,13 @@ impl SalvagedLog {
         self.messages + self.summary.header.tail.iter().filter(|entry| !entry.is_only_trim()).count() as u64
     }
 
-    /// The head blocks that have to be copied.
+    /// The index blocks that have to be copied.
     #[must_use]
     pub fn head_blocks(&self) -> Vec<HeadBlockId> {
         self.summary.head_blocks()
     }
 
-    /// Counts the heads of one of those blocks. It has to be called for them in their order.
+    /// Counts the index entries of one of those blocks. It has to be called for them in their order.
     pub fn count_heads(&mut self, block: &HeadBlock) {
         let is_recent = block.level == Level::Recent;
         if is_recent {
@@ -106,7 +106,7 @@ impl SalvagedLog {
 
     /// Returns the part of the next block after an offset, without the records that were purged or removed.
     /// The records that stay are counted for their users. If summaries are lost, the records also restore the
-    /// heads, the last values and the times of the replica.
+    /// index entries, the last values and the times of the replica.
     pub fn copy(&mut self, block: &Block, after: Offset) -> Block {
         if self.lacks_summaries {
             // At an offset without a record, a compaction may have removed a message. Only a lost summary
@@ -125,7 +125,7 @@ impl SalvagedLog {
             }
             let is_kept = match self.summary.heads.get(record.topic).and_then(Option::as_ref) {
                 Some(head) => record.offset > head.start,
-                // If its head may be archived, a later compaction decides.
+                // If its index entry may be archived, a later compaction decides.
                 None => !self.summary.directory.is_empty(),
             };
             if is_kept {
@@ -143,7 +143,7 @@ impl SalvagedLog {
 
     /// The next blocks, which cover the offsets `from + 1..=to`, can't be read or lack messages.
     pub fn skip(&mut self, from: Offset, to: Offset) {
-        // No head may lead to the messages in them, so readers would not notice that they are missing.
+        // No index entry may lead to the messages in them, so readers would not notice that they are missing.
         if self.lacks_summaries {
             let header = &mut self.summary.header;
             header.evicted_to = header.evicted_to.max(to);
@@ -164,7 +164,7 @@ impl SalvagedLog {
         *oldest_ms = record.time_ms.min(*oldest_ms);
     }
 
-    /// Brings the head and the last value of a topic up to date with one of its records.
+    /// Brings the index entry and the last value of a topic up to date with one of its records.
     fn restore_head(&mut self, record: &Record<'_>) {
         let creator = self.cell_key.cells(record.properties.user());
         let stored_head = self.summary.heads.get(record.topic).cloned().flatten();

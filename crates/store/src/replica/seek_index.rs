@@ -1,7 +1,7 @@
 //! [`SeekIndex`]: where the pages of a topic's backlog end.
 //!
 //! Each record names only the one before it in its topic. The first page of a backlog therefore has to follow
-//! all its records back from the head. It leaves a seek point for each later page, so that reading the
+//! all its records back from the index entry. It leaves a seek point for each later page, so that reading the
 //! backlog takes linear time. Seek points are only a cache.
 
 use multibeam_wire::Offset;

@@ -1,15 +1,15 @@
 //! Decides how a filling disk shortens the largest topics (F2, F3).
 //!
 //! ```text
-//!  the store is crowded ─► compactions measure the largest topics ─► lower limits are due ─► the leader's
-//! trim
-//!           ▲                                                                                  │
-//!           └───────────────────────── a compaction frees the space ◄───────────────────────────────┘
+//!  short of space ─► compactions measure the largest topics ─► lower limits are due ─► the leader's trim
+//!        ▲                                                                                     │
+//!        └──────────────────────────── a compaction frees the space ───────────────────────────┘
 //! ```
 //!
 //! Each step takes a quarter off the largest topics of the whole store. Once no topic has more bytes than its
-//! [floor](Floor), the steps lower the age. The result is only advice, which the leader of a partition turns
-//! into a trim. It follows from the limits in the logs and from measurements, so nothing sinks on a follower.
+//! [minimum retention](Floor), the steps lower the age. The result is only advice, which the leader of a
+//! partition turns into a trim. It follows from the limits in the logs and from measurements, so nothing
+//! sinks on a follower.
 
 use super::block::Record;
 use super::rule::Rule;
@@ -123,7 +123,7 @@ pub(super) struct Gauge {
 #[derive(Clone, Copy, Debug)]
 struct Measure {
     limits: Limits,
-    /// The size of the largest topic that has more than its floor, or 0.
+    /// The size of the largest topic that has more than its minimum retention, or 0.
     largest_bytes: u64,
     keeps_few: bool,
     /// The size of the replica after the compaction.
@@ -182,8 +182,8 @@ impl StoredLog {
         (compactions.displaced_bytes + compactions.surplus_bytes).min(compactions.bytes)
     }
 
-    /// The size of its largest topic that has more than its floor. `None` if a compaction has to measure
-    /// that.
+    /// The size of its largest topic that has more than its minimum retention. `None` if a compaction has to
+    /// measure that.
     fn largest_topic_bytes(&self) -> Option<u64> {
         let is_current = |last: &Measure| {
             last.limits == self.limits() && self.bytes() <= last.log_bytes + last.log_bytes / 4

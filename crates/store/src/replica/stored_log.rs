@@ -1,12 +1,11 @@
 //! [`StoredLog`]: the part of a replica on disk that the store keeps in memory.
 //!
-//! The *tail* has the entries that are synced and not committed yet. A commit turns them into records in
-//! blocks, and updates the *head* of each topic, which names its last record. A *flush* moves those blocks to
-//! the file, together with a *summary* of what else has changed.
+//! The tail has the entries that are synced and not committed yet. A commit turns them into records in
+//! blocks, and updates the index entry of each topic, which names its last record. A flush moves those blocks
+//! to the file, together with a summary of what else has changed.
 //!
-//! Idle heads are *archived* in the file. A *trim* is an entry that says which old messages are no longer
-//! retained, and a *compaction* removes those from the blocks. The *totals* of a topic count its messages and
-//! bytes so far.
+//! Idle index entries are archived in the file. Trims say which messages are no longer retained, and
+//! compactions remove those from the blocks.
 //!
 //! The store keeps the index entries, and not the shard, because reads, compactions and the encoding of
 //! records need them on the store's threads. They have the full names of their topics, because a filter could
@@ -30,7 +29,7 @@ use smol_str::SmolStr;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Memory of a head with a short name, including the unused capacity of its tree.
+/// Memory of an index entry with a short name, including the unused capacity of its tree.
 const HEAD_BYTES: usize = 264;
 
 /// A name of up to this many bytes is part of its entry.
@@ -39,13 +38,14 @@ const INLINE_NAME_BYTES: usize = 23;
 /// What the allocation of a longer name takes beside its text.
 const NAME_OVERHEAD: usize = 32;
 
-/// One generation of a replica: its heads, its tail, and what was committed since the last flush.
+/// One generation of a replica: its index entries, its tail, and what was committed since the last flush.
 ///
 /// It gets only changes that are synced or deferred. Retention judges by committed messages alone (D17).
 #[derive(Debug)]
 pub struct StoredLog {
     pub(super) header: ReplicaState,
-    /// The heads in memory. A topic that is missing here may have an archived one, see [`super::archive`].
+    /// The index entries in memory. A topic that is missing here may have an archived one, see
+    /// [`super::archive`].
     pub(super) heads: BTreeMap<SmolStr, Head>,
     head_bytes: usize,
     pub(super) archive: Archive,
@@ -76,7 +76,7 @@ pub struct Flush {
 /// Why the first messages of a topic are removed. Subscribers learn that as the reason of their gap.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Removal {
-    /// All these messages are spent, or their time to live has ended.
+    /// All these messages have QoS 0 and are past their burst, or their time to live has ended.
     Expired,
     /// Anything else, such as a limit of the class or a purge.
     Evicted,
@@ -103,7 +103,7 @@ impl StoredLog {
         }
     }
 
-    /// The replica with this merged summary. It takes the heads out of it.
+    /// The replica with this merged summary. It takes the index entries out of it.
     #[must_use]
     pub fn restore(summary: &mut Summary, block_bytes: usize, cell_key: CellKey) -> Self {
         let header = summary.header.clone();
@@ -150,19 +150,19 @@ impl StoredLog {
         &self.header.bytes_by_user
     }
 
-    /// The memory of the heads that are not archived, in bytes.
+    /// The memory of the index entries that are not archived, in bytes.
     #[must_use]
     pub const fn head_bytes(&self) -> usize {
         self.head_bytes
     }
 
-    /// The memory of the directory of archived heads, in bytes.
+    /// The memory of the directory of archived index entries, in bytes.
     #[must_use]
     pub fn directory_bytes(&self) -> usize {
         self.archive.memory_bytes()
     }
 
-    /// The space that archived heads take in the file, in bytes.
+    /// The space that archived index entries take in the file, in bytes.
     #[must_use]
     pub const fn archive_bytes(&self) -> u64 {
         self.archive.file_bytes()
@@ -206,19 +206,19 @@ impl StoredLog {
         self.header.topics
     }
 
-    /// A head block, unless it has been flushed.
+    /// An index block, unless it has been flushed.
     #[must_use]
     pub fn unflushed_head_block(&self, id: HeadBlockId) -> Option<Arc<HeadBlock>> {
         self.archive.unflushed.get(&id).cloned()
     }
 
-    /// Whether a head block has not been replaced. This takes time for each block of the replica.
+    /// Whether an index block has not been replaced. This takes time for each block of the replica.
     #[must_use]
     pub fn has_head_block(&self, id: HeadBlockId) -> bool {
         self.archive.has_block(id)
     }
 
-    /// Lets the next flush store a head block again, because one of its copies is damaged.
+    /// Lets the next flush store an index block again, because one of its copies is damaged.
     pub fn repair_head_block(&mut self, id: HeadBlockId, block: Arc<HeadBlock>) {
         // A move may have replaced the block since it was read. Nothing would ever remove it from the file
         // again.
@@ -255,7 +255,8 @@ impl StoredLog {
         self.changes.get_or_insert_default()
     }
 
-    /// Applies a change. [`StoredLog::load_heads_for`] must have found no head missing, under the same lock.
+    /// Applies a change. [`StoredLog::load_heads_for`] must have found no index entry missing, under the same
+    /// lock.
     ///
     /// # Panics
     /// If the change does not continue the replica, or is one that replaces it.
@@ -319,7 +320,7 @@ impl StoredLog {
             self.header.trims.last_run.push(offset);
             return;
         }
-        // The tail has no holes, so the head of the topic already names the message before this one.
+        // The tail has no holes, so the index entry of the topic already names the message before this one.
         let stated_prev = None;
         self.add_message(offset, stated_prev, self.header.unknown_to(), &entry);
         self.changes_mut().numbers.push(StoredNumber::of(&entry, offset));
@@ -335,8 +336,8 @@ impl StoredLog {
         // The chunk replaces the entries of the tail at its offsets, which may be from another leader.
         let replaced = usize::try_from(chunk.to.0 - chunk.from.0).unwrap_or(usize::MAX);
         header.tail.drain(..replaced.min(header.tail.len()));
-        // The trims come before the messages, so that the heads save their totals at each change of the
-        // limits.
+        // The trims come before the messages, so that the index entries save their totals at each change of
+        // the limits.
         if let Some(trims) = chunk.trims.as_ref().filter(|_| !mutations::on(Mutation::TrimsNotCopied)) {
             header.trims.copy(trims, chunk.to);
             header.early_trim = None;
@@ -389,7 +390,7 @@ impl StoredLog {
 
     /// Guesses the predecessor of a copied message if the sender does not know it, and so states an offset
     /// before the last message of the topic. If this replica has had an incomplete chunk since that message,
-    /// the predecessor may have been in it. Otherwise the head names it, and this returns `None`.
+    /// the predecessor may have been in it. Otherwise the index entry names it, and this returns `None`.
     fn guess_predecessor(&self, stated_prev: Offset, head: &Head, offset: Offset) -> Option<Offset> {
         let incomplete_to = self.header.incomplete.end();
         let is_unknown = stated_prev < head.last;
@@ -397,7 +398,7 @@ impl StoredLog {
     }
 
     /// Adds a committed message. `stated_prev` is the one before it in its topic, if this replica may have
-    /// missed that. A topic without a head may have had messages up to `evicted_to`.
+    /// missed that. A topic without an index entry may have had messages up to `evicted_to`.
     fn add_message(
         &mut self,
         offset: Offset,
@@ -416,7 +417,7 @@ impl StoredLog {
         if prev > head.last.max(self.header.incomplete.end()) {
             head = self.remove_up_to(&entry.topic, prev, entry.time_ms);
         }
-        // If the limits have changed since the topic's last message, the head keeps its totals of that
+        // If the limits have changed since the topic's last message, the index entry keeps its totals of that
         // moment. What the former limits had displaced then stays removed.
         head.save_totals(&self.header.trims, offset);
         // The record still points to a lost predecessor, so that its readers meet the incomplete block.
@@ -461,12 +462,12 @@ impl StoredLog {
             .insert(entry.topic.clone(), (offset, Arc::new(Entry { trim: None, ..entry.clone() })));
     }
 
-    /// Changes a head that is in memory, or adds that of a new topic.
+    /// Changes an index entry that is in memory, or adds that of a new topic.
     pub(super) fn set_head(&mut self, topic: SmolStr, head: Head) {
         let before = self.heads.insert(topic.clone(), head.clone());
-        // Reads of filters cache lists of the matching heads, which have to follow each change.
+        // Reads of filters cache lists of the matching index entries, which have to follow each change.
         self.matches.update(&topic, before.as_ref(), &head, self.header.evicted_to);
-        // The creator may differ from that of the former head, so the charge is moved and not kept.
+        // The creator may differ from that of the former index entry, so the charge is moved and not kept.
         self.header.bytes_by_user.add(head.creator, Head::share_bytes(&topic));
         if let Some(before) = before {
             self.header.bytes_by_user.subtract(before.creator, Head::share_bytes(&topic));
@@ -477,7 +478,7 @@ impl StoredLog {
         self.changes_mut().heads.insert(topic, Some(head));
     }
 
-    /// Brings the present head of a topic into memory, if it is archived.
+    /// Brings the present index entry of a topic into memory, if it is archived.
     pub(super) fn load_head(&mut self, topic: &str, head: Head) {
         if !self.heads.contains_key(topic) {
             let topic = SmolStr::from(topic);
@@ -488,30 +489,31 @@ impl StoredLog {
         }
     }
 
-    /// Takes a head out of memory, for the archive.
+    /// Takes an index entry out of memory, for the archive.
     pub(super) fn unload_head(&mut self, topic: &SmolStr) -> Head {
         self.head_bytes -= head_bytes(topic);
         self.changes_mut().heads.insert(topic.clone(), None);
         self.heads.remove(topic).expect("only a move takes heads out of memory")
     }
 
-    /// A topic without messages has lost its head. Subscribers whose cursor is before its last message get a
-    /// gap.
+    /// A topic without messages has lost its index entry. Subscribers whose cursor is before its last message
+    /// get a gap.
     pub(super) fn handle_deleted_head(&mut self, topic: &str, head: &Head) {
         self.header.evicted_to = self.header.evicted_to.max(head.last);
         self.header.topics -= 1;
         self.header.bytes_by_user.subtract(head.creator, Head::share_bytes(topic));
     }
 
-    /// Records that a topic retains no message up to an offset, as of the time `wall_ms`. Returns its head,
-    /// which must not be archived.
+    /// Records that a topic retains no message up to an offset, as of the time `wall_ms`. Returns its index
+    /// entry, which must not be archived.
     pub(super) fn remove_up_to(&mut self, topic: &str, to: Offset, wall_ms: u64) -> Head {
         self.raise_start(topic, to, wall_ms, Removal::Evicted)
     }
 
     /// Raises the log start offset of a topic to `to`, as of the time `wall_ms`, unless it is that high
-    /// already. `removal` is the reason that subscribers get for the gap. Returns the head, which must not be
-    /// archived, and is created if the topic has none. The records stay until a compaction removes them.
+    /// already. `removal` is the reason that subscribers get for the gap. Returns the index entry, which must
+    /// not be archived, and is created if the topic has none. The records stay until a compaction removes
+    /// them.
     pub(super) fn raise_start(&mut self, topic: &str, to: Offset, wall_ms: u64, removal: Removal) -> Head {
         let (name, mut head) = match self.heads.get_key_value(topic) {
             Some((name, head)) => (name.clone(), head.clone()),
@@ -522,8 +524,8 @@ impl StoredLog {
                 // This replica has never had the message at `to`, so its time is only known not to be later.
                 head.time_ms = head.time_ms.max(wall_ms);
             }
-            // The head counts how many offsets before its start have only expired messages. An eviction ends
-            // such a series.
+            // The index entry counts how many offsets before its start have only expired messages. An
+            // eviction ends such a series.
             let overflow_to = match removal {
                 Removal::Expired => head.overflow_to(),
                 Removal::Evicted => to,
@@ -532,7 +534,7 @@ impl StoredLog {
             head.start = to;
             let last = head.last;
             head.last = head.last.max(to);
-            // The totals lack the messages that this replica has missed, so the first of the run could seem
+            // The totals lack the messages that this replica has missed, so the first of the `Run` could seem
             // to be within the limits.
             if to > last {
                 head.run = Run::default();
@@ -578,7 +580,7 @@ impl StoredLog {
     }
 }
 
-/// The memory of the head of a topic, with its name.
+/// The memory of the index entry of a topic, with its name.
 const fn head_bytes(topic: &str) -> usize {
     HEAD_BYTES + if topic.len() > INLINE_NAME_BYTES { topic.len() + NAME_OVERHEAD } else { 0 }
 }

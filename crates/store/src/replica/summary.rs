@@ -24,10 +24,10 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The usual size of an encoded head without its name.
+/// The usual size of an encoded index entry without its name.
 const ENCODED_HEAD_BYTES: usize = 24;
 
-/// What is known of a topic without reading a block.
+/// The index entry of a topic: what is known of it without reading a block.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Head {
     /// The last message, which may have been removed.
@@ -41,7 +41,7 @@ pub(super) struct Head {
     pub(super) creator: UserCells,
     /// The number of offsets before `start` whose messages had all expired.
     pub(super) expired_offsets: u32,
-    /// The run up to and including the last message.
+    /// The [`Run`] up to and including the last message.
     pub(super) run: Run,
     /// The totals before each entry that has replaced limits which the topic had exceeded. They are saved
     /// with its next message.
@@ -79,7 +79,7 @@ impl Head {
         Offset(self.start.0 - self.expired_offsets as u64)
     }
 
-    /// The size of a topic's head in the share of its creator. A head is stored twice.
+    /// The size of a topic's index entry in the share of its creator. An index entry is stored twice.
     pub(super) const fn share_bytes(topic: &str) -> u64 {
         2 * (ENCODED_HEAD_BYTES + topic.len()) as u64
     }
@@ -104,12 +104,12 @@ pub(super) struct ReplicaState {
     /// The entry at the commit offset. It is unknown only in the middle of a snapshot, after a restore from a
     /// backup, and after skipped offsets.
     pub(super) last_entry: Option<EntryId>,
-    /// Up to here, topics may have had messages of which no head tells.
+    /// Up to here, topics may have had messages of which no index entry tells.
     pub(super) evicted_to: Offset,
-    /// The same, but only for topics without a head, see [`SnapshotChunk::inherited_to`].
+    /// The same, but only for topics without an index entry, see [`SnapshotChunk::inherited_to`].
     pub(super) inherited_to: Offset,
     /// The incomplete chunks that a snapshot or a repair has brought, and the blocks that were lost together
-    /// with their heads.
+    /// with their index entries.
     pub(super) incomplete: IncompleteRanges,
     pub(super) trims: Trims,
     /// The leader's last trim while the disk is too full to catch up. Its limits apply in addition, until the
@@ -118,15 +118,15 @@ pub(super) struct ReplicaState {
     pub(super) compactions: Compactions,
     pub(super) moved: MovedTopics,
     pub(super) expiring: Expiring,
-    /// The size of the records and heads of each user.
+    /// The size of the records and index entries of each user.
     pub(super) bytes_by_user: UserAmounts,
-    /// The number of topics that have a head, in memory or archived.
+    /// The number of topics that have an index entry, in memory or archived.
     pub(super) topics: u64,
     pub(super) last_head_block: HeadBlockId,
 }
 
 impl ReplicaState {
-    /// Up to here, a topic without a head may have had messages.
+    /// Up to here, a topic without an index entry may have had messages.
     pub(super) fn unknown_to(&self) -> Offset {
         self.evicted_to.max(self.inherited_to)
     }
@@ -183,8 +183,8 @@ impl Compactions {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Summary {
     pub(super) header: ReplicaState,
-    /// The heads in memory, and the directory of the archive. In both, `None` removes the entry of an earlier
-    /// summary.
+    /// The index entries in memory, and the directory of the archive. In both, `None` removes the entry of an
+    /// earlier summary.
     pub(super) heads: BTreeMap<SmolStr, Option<Head>>,
     pub(super) directory: BTreeMap<DirectoryKey, Option<Listing>>,
     /// The sequence numbers of producers, sorted by offset.
@@ -205,7 +205,7 @@ impl Summary {
     /// Applies the next summary.
     pub fn merge(&mut self, later: Self) {
         self.header = later.header;
-        // A checkpoint may have millions of heads, so its tree is taken over and not built again.
+        // A checkpoint may have millions of index entries, so its tree is taken over and not built again.
         if self.heads.is_empty() {
             self.heads = later.heads;
         } else {
@@ -256,17 +256,17 @@ impl Summary {
         }
     }
 
-    /// The head blocks of a merged summary. The recent block of each group comes before its base blocks.
+    /// The index blocks of a merged summary. The recent block of each group comes before its base blocks.
     #[must_use]
     pub fn head_blocks(&self) -> Vec<HeadBlockId> {
         self.directory.values().flatten().map(|listing| listing.id).collect()
     }
 
-    /// Adds the heads of a block, unless it has later versions of them.
+    /// Adds the index entries of a block, unless it has later versions of them.
     pub fn add_heads(&mut self, block: &HeadBlock) {
         for (topic, head) in block.heads() {
             let own = self.heads.entry(topic.into()).or_default();
-            // The offsets of a head only grow, so the higher ones are those of the later version.
+            // The offsets of an index entry only grow, so the higher ones are those of the later version.
             if own.as_ref().is_none_or(|own| (own.last, own.start) < (head.last, head.start)) {
                 *own = Some(head);
             }

@@ -5,7 +5,7 @@
 //! over all pages.
 //!
 //! They may differ in only two ways. A gap may or may not cover an evicted message that the subscriber has
-//! not asked for. With the start *last*, the disk leaves out a message that was replaced after the
+//! not asked for. With the start `last`, the disk leaves out a message that was replaced after the
 //! subscription began. Set `PROPTEST_CASES` to run more cases.
 
 mod damage;
@@ -79,7 +79,7 @@ enum Event {
     },
     Flush,
     Compaction,
-    /// The replica on disk moves some heads to its file.
+    /// The replica on disk moves some index entries to its file.
     Archive,
     /// Both replicas forget the topics that have no messages.
     EvictEmptyTopics,
@@ -198,7 +198,8 @@ impl Disk {
         }
     }
 
-    /// Advances the hand by some steps. It deletes the empty heads that are old at `retention_clock_ms`.
+    /// Advances the archive's clock hand by some steps. It deletes the empty index entries that are old at
+    /// `retention_clock_ms`.
     fn archive(&mut self, steps: usize, retention: Retention, retention_clock_ms: u64) {
         for _ in 0..steps {
             let Ok(_) = archive_heads(self, retention, retention_clock_ms, self.block_bytes);
@@ -225,7 +226,7 @@ impl Disk {
         }
     }
 
-    /// Compactions all blocks that were flushed.
+    /// Compacts all blocks that were flushed.
     fn compact(&mut self, wall_ms: u64) {
         let limits = self.compaction_limits();
         let mut rewrite = Rewrite::default();
@@ -712,7 +713,8 @@ fn replay_since_a_time_reports_a_gap_for_an_evicted_topic() {
     case.run().unwrap();
 }
 
-/// The counts lead to following each topic, and to a scan with more compacted topics than a ranking has.
+/// The counts lead to following each topic, and to a scan with more topics that compactions have shortened
+/// than a ranking has.
 #[test]
 fn evicted_messages_that_a_group_has_done_are_no_loss() {
     for count in [3, 40] {
@@ -795,7 +797,7 @@ fn filter_with_many_topics_is_read_in_linear_time() {
     }
 }
 
-/// A replica whose memory has room for few heads.
+/// A replica whose memory has room for few index entries.
 struct Inboxes {
     disk: Disk,
     heads_max: usize,

@@ -1,14 +1,14 @@
 //! Searches the blocks of a replica by the times of their records.
 //!
 //! Times do not decrease along a log, except after messages that a wrong clock has dated far ahead. Such a
-//! *misdated* message counts as being as old as the first later one that is not.
+//! message counts as being as old as the first later one that is not.
 
 use super::block::Record;
 use super::reader::{Reader, Source};
 use multibeam_model::entry::WRONG_LEAD_MS;
 use multibeam_wire::Offset;
 
-/// How the records of a block compare with a time. Misdated ones are left out.
+/// How the records of a block compare with a time. Those that a wrong clock has dated ahead are left out.
 #[derive(Clone, Copy)]
 struct Comparison {
     /// The range of the block, which includes any empty ones before it.
@@ -33,8 +33,8 @@ impl<S: Source> Reader<'_, S> {
         after: Offset,
         to: Offset,
     ) -> Result<Offset, S::Error> {
-        // Records that were compacted for their age can't be read any more, but the last of them gives a
-        // lower bound.
+        // Records that a compaction has removed for their age can't be read any more, but the last of them
+        // gives a lower bound.
         let (aged_to, aged_ms) = self.source.with_log(|log| log.header.compactions.aged)?;
         let mut low = if aged_ms < time_ms { aged_to.clamp(after, to) } else { after };
         let mut high = to;
@@ -58,7 +58,7 @@ impl<S: Source> Reader<'_, S> {
         Ok(low)
     }
 
-    /// Compares the block at an offset with a time. If all its records are misdated, the first block after
+    /// Compares the block at an offset with a time. If all its records are dated ahead, the first block after
     /// them stands in for it. They may fill many blocks, so that is a binary search too.
     fn compare_from(&mut self, time_ms: u64, at: Offset, end: Offset) -> Result<Comparison, S::Error> {
         let first = self.compare(time_ms, at, end)?;

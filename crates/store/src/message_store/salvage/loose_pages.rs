@@ -44,7 +44,7 @@ pub(super) struct LoosePages {
     disk: Arc<dyn Disk>,
     /// By the number of the replica, their last offset and the offset before their first.
     blocks: BTreeMap<(u64, Offset, Offset), Place>,
-    /// All copies and versions of each piece of a document.
+    /// All copies and versions of each piece of a value in `DOCUMENTS`.
     pieces: BTreeMap<(Key, u32), Vec<Place>>,
 }
 
@@ -74,7 +74,7 @@ impl LoosePages {
         Ok(tables::decode((number, end.0), &self.read(place)?))
     }
 
-    /// The intact versions of a document. Only its last piece is tried in several versions.
+    /// The intact versions of a value in `DOCUMENTS`. Only its last piece is tried in several versions.
     pub(super) fn documents<T: DeserializeOwned>(&self, key: Key) -> io::Result<Vec<T>> {
         let mut versions = Vec::new();
         let mut earlier = Vec::new();
@@ -93,12 +93,12 @@ impl LoosePages {
             let Some(full) = full else { return Ok(versions) };
             earlier.extend(full);
         }
-        // The last piece of a document may happen to be full.
+        // The last piece of a value may happen to be full.
         versions.extend(tables::decode(key, &earlier));
         Ok(versions)
     }
 
-    /// Records the blocks or pieces of documents in a page, if it is a leaf. Returns where the last intact
+    /// Records the blocks or pieces of `DOCUMENTS` in a page, if it is a leaf. Returns where the last intact
     /// block of that leaf ends in the file, or 0 if it has none.
     fn add_page(&mut self, offset: u64, page: &[u8]) -> io::Result<u64> {
         let mut end = 0;
@@ -108,7 +108,7 @@ impl LoosePages {
             end = place.end;
             self.blocks.insert((key.0, block.to, block.from), place);
         }
-        // A piece has no checksum of its own, so all candidates are kept until a document is assembled.
+        // A piece has no checksum of its own, so all candidates are kept until a value is assembled.
         if end == 0 {
             for (key, place) in entries(offset, page, PIECE_KEY_BYTES) {
                 let piece = key.last_chunk().copied().map_or(0, u32::from_le_bytes);

@@ -59,7 +59,7 @@ impl Remains {
             .ok_or_else(|| StorageError::fatal_damage("its list of partitions is lost"))
     }
 
-    /// Reads a document. Returns `None` if no intact copy of it is left.
+    /// Reads a value of `DOCUMENTS`. Returns `None` if no intact copy of it is left.
     pub(super) fn document<T: DeserializeOwned>(&self, key: Key) -> Result<Option<T>, StorageError> {
         match self.in_tree(|transaction| tables::read_document(transaction, key))? {
             Some(document) => Ok(Some(document.value)),
@@ -67,7 +67,7 @@ impl Remains {
         }
     }
 
-    /// A head block that has been readable before.
+    /// An index block that has been readable before.
     pub(super) fn head_block(&self, key: Key) -> Result<HeadBlock, StorageError> {
         self.document(key)?.ok_or_else(|| StorageError::fatal_damage("more of it has become unreadable"))
     }

@@ -1,8 +1,8 @@
-//! Finds the heads of topics by name, whether they are in memory or archived.
+//! Finds the index entries of topics by name, whether they are in memory or archived.
 //!
-//! The file is never read while the replica is locked. So a caller asks which heads are missing, reads their
-//! blocks without the lock, and asks again, because heads may have moved meanwhile. It does its work under
-//! the same lock under which nothing was missing.
+//! The file is never read while the replica is locked. So a caller asks which index entries are missing,
+//! reads their blocks without the lock, and asks again, because index entries may have moved meanwhile. It
+//! does its work under the same lock under which nothing was missing.
 
 use super::{HeadBlock, HeadBlockId};
 use crate::replica::reader::Source;
@@ -13,7 +13,7 @@ use smol_str::SmolStr;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// The names that have to be looked up in each head block.
+/// The names that have to be looked up in each index block.
 pub type MissingHeads = BTreeMap<HeadBlockId, BTreeSet<SmolStr>>;
 
 /// The results of lookups. Each holds for as long as its block is not replaced.
@@ -23,18 +23,18 @@ pub struct FetchedHeads {
     by_block: BTreeMap<HeadBlockId, BTreeMap<SmolStr, Option<Head>>>,
 }
 
-/// What can be said about the head of a topic without reading the file.
+/// What can be said about the index entry of a topic without reading the file.
 enum HeadLookup {
     Found(Head),
-    /// The topic has no head, neither in memory nor in the archive.
+    /// The topic has no index entry, neither in memory nor in the archive.
     Absent,
-    /// This block may have the head, and has to be fetched first.
+    /// This block may have the index entry, and has to be fetched first.
     NeedsBlock(HeadBlockId),
 }
 
 impl FetchedHeads {
-    /// Looks up the missing heads, and keeps the results. `read` returns a head block, or `None` if it has
-    /// been replaced, like [`Source::head_block`]. The replica must not be locked meanwhile.
+    /// Looks up the missing index entries, and keeps the results. `read` returns an index block, or `None` if
+    /// it has been replaced, like [`Source::head_block`]. The replica must not be locked meanwhile.
     ///
     /// # Errors
     /// Those of `read`.
@@ -64,7 +64,7 @@ impl FetchedHeads {
 }
 
 impl StoredLog {
-    /// Brings the heads that a change needs into memory, and adds those that are not fetched yet to
+    /// Brings the index entries that a change needs into memory, and adds those that are not fetched yet to
     /// `missing`.
     pub fn load_heads_for(&mut self, change: &Change, fetched: &FetchedHeads, missing: &mut MissingHeads) {
         if self.archive.is_empty() {
@@ -75,8 +75,8 @@ impl StoredLog {
             Change::Append(entries) | Change::Open { entries, .. } => {
                 entries.iter().map(|entry| entry.topic.clone()).collect()
             }
-            // A restart leaves entries in the tail whose heads no append has loaded, and a move may have
-            // archived a head since its append.
+            // A restart leaves entries in the tail whose index entries no append has loaded, and a move may
+            // have archived an index entry since its append.
             Change::Commit(_) => self.header.tail.iter().map(|entry| entry.topic.clone()).collect(),
             Change::Snapshot(chunk) => {
                 let retained = chunk.retained.iter().map(|retained| retained.entry.topic.clone());
@@ -101,18 +101,18 @@ impl StoredLog {
         }
     }
 
-    /// The head of one of the topics that were given to [`with_heads`].
+    /// The index entry of one of the topics that were given to [`with_heads`].
     pub(in crate::replica) fn head(&self, topic: &str, fetched: &FetchedHeads) -> Option<Head> {
         match self.find_head(topic, fetched) {
             HeadLookup::Found(head) => Some(head),
             HeadLookup::Absent => None,
-            // Taking an archived head for a missing one would lose its messages.
+            // Taking an archived index entry for a missing one would lose its messages.
             HeadLookup::NeedsBlock(id) => unreachable!("the head was not fetched from {id:?}"),
         }
     }
 
-    /// Looks for the head of a topic in memory, and then in the blocks that may have it. The first one that
-    /// is found is the newest.
+    /// Looks for the index entry of a topic in memory, and then in the blocks that may have it. The first one
+    /// that is found is the newest.
     fn find_head(&self, topic: &str, fetched: &FetchedHeads) -> HeadLookup {
         if let Some(head) = self.heads.get(topic) {
             return HeadLookup::Found(head.clone());
@@ -129,9 +129,9 @@ impl StoredLog {
     }
 }
 
-/// Calls `work` with the replica locked, at a moment at which [`StoredLog::head`] knows the heads of these
-/// topics. Archived heads are read from the file first, and do not move into memory. `work` is called exactly
-/// once, unless the source fails.
+/// Calls `work` with the replica locked, at a moment at which [`StoredLog::head`] knows the index entries of
+/// these topics. Archived index entries are read from the file first, and do not move into memory. `work` is
+/// called exactly once, unless the source fails.
 pub(in crate::replica) fn with_heads<'a, S: Source, T>(
     source: &mut S,
     topics: impl Iterator<Item = &'a str> + Clone,
@@ -157,7 +157,7 @@ pub(in crate::replica) fn with_heads<'a, S: Source, T>(
     }
 }
 
-/// The head of one topic, if it has one. An archived head is not brought into memory.
+/// The index entry of one topic, if it has one. An archived index entry is not brought into memory.
 pub(in crate::replica) fn read_head<S: Source>(
     source: &mut S,
     topic: &str,
@@ -165,7 +165,7 @@ pub(in crate::replica) fn read_head<S: Source>(
     with_heads(source, std::iter::once(topic), |log, fetched| log.head(topic, fetched))
 }
 
-/// Brings the heads of these topics into memory, where they stay until the next call of
+/// Brings the index entries of these topics into memory, where they stay until the next call of
 /// [`super::archive_heads`].
 pub(in crate::replica) fn load_heads<'a, S: Source>(
     source: &mut S,

@@ -1,9 +1,9 @@
-//! Moves heads from memory to the archive, and deletes those that have long had no messages.
+//! Moves index entries from memory to the archive, and deletes those that have long had no messages.
 //!
-//! A *hand* goes round the names in order, as in the clock algorithm. It takes all idle heads in the range of
-//! one group at a time, and adds them to the recent block of that group. When that block is full, the group
-//! is *compacted*: all its heads go into new base blocks. A *group* is a range of names with several *base*
-//! blocks, and one *recent* block for later heads; see the parent module.
+//! A clock hand goes round the names in order, as in the clock algorithm for caches. It takes all idle index
+//! entries in the range of one group at a time, and adds them to the recent block of that group. When that
+//! block is full, the group is rewritten: all its index entries go into new base blocks. The parent module
+//! describes the groups and their blocks.
 
 use super::{Archive, DirectoryKey, HeadBlock, HeadBlockId, Level, Listing};
 use crate::replica::compaction::AGE_SLACK_PART;
@@ -17,31 +17,32 @@ use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// In a class without an age limit, a topic without messages keeps its head for this long. A cursor from
-/// before a deleted head gets a gap.
+/// In a class without an age limit, a topic without messages keeps its index entry for this long. A cursor
+/// from before a deleted index entry gets a gap.
 const EMPTY_KEPT_FOR: Duration = Duration::from_hours(7 * 24);
 
-/// A head block has up to one head for this many bytes of a block of messages. That makes 250 by default.
+/// An index block has up to one index entry for this many bytes of a block of messages. That makes 250 by
+/// default.
 const BLOCK_BYTES_PER_HEAD: usize = 16;
 
-/// In a very large archive it has one head for this many blocks, so that the directory grows only with the
-/// square root of the topics.
+/// In a very large archive it has one index entry for this many blocks, so that the directory grows only with
+/// the square root of the topics.
 const BLOCKS_PER_HEAD: usize = 64;
 
-/// One move takes the heads for at most this many new blocks, which together with the size of a group bounds
-/// the time for which the replica is locked.
+/// One move takes the index entries for at most this many new blocks, which together with the size of a group
+/// bounds the time for which the replica is locked.
 const NEW_BLOCKS_MAX: usize = 8;
 
-/// A group has up to this many base blocks. Larger groups get more heads with each step, but each compaction
-/// rewrites more.
+/// A group has up to this many base blocks. Larger groups get more index entries with each step, but each
+/// rewrite is larger.
 const GROUP_BLOCKS_MAX: usize = 10;
 
 /// One step of the hand.
 struct Move {
     /// The blocks that it replaces. That is a single recent block, or else all blocks of neighbouring groups.
-    /// The recent ones come last, so that their heads overwrite the older ones of the base blocks.
+    /// The recent ones come last, so that their index entries overwrite the older ones of the base blocks.
     blocks: Vec<(DirectoryKey, HeadBlockId)>,
-    /// The heads in memory that it takes. All are within the range of those blocks.
+    /// The index entries in memory that it takes. All are within the range of those blocks.
     topics: Vec<SmolStr>,
     is_compaction: bool,
     sizes: Sizes,
@@ -74,12 +75,13 @@ impl Group<'_> {
     }
 }
 
-/// The time for which a topic without messages keeps its head.
+/// The time for which a topic without messages keeps its index entry.
 fn empty_kept_for(retention: Retention) -> Duration {
     retention.age.unwrap_or(EMPTY_KEPT_FOR)
 }
 
-/// An empty head from before this time is worth a compaction. The slack lets each compaction delete many.
+/// An empty index entry from before this time is worth a rewrite of its group. The slack lets each rewrite
+/// delete many.
 fn overdue_before_ms(retention: Retention, retention_clock_ms: u64) -> u64 {
     let age = empty_kept_for(retention);
     retention_clock_ms.saturating_sub((age + age / AGE_SLACK_PART).as_millis() as u64)
@@ -94,8 +96,8 @@ fn equal_parts<T>(items: &[T], length_max: usize) -> impl Iterator<Item = &[T]> 
 /// Advances the hand by one step, and returns about the number of bytes that the next flush has to write for
 /// that. Ages are measured at `retention_clock_ms`, a time that follows jumps of the clock only slowly,
 /// because a deletion cannot be undone. Neither a flush nor another call of this function may run meanwhile.
-/// `retention` decides how long a topic without messages keeps its head, and `block_bytes` how many heads a
-/// block takes.
+/// `retention` decides how long a topic without messages keeps its index entry, and `block_bytes` how many
+/// index entries a block takes.
 ///
 /// # Errors
 /// Those of the source.
@@ -110,8 +112,8 @@ pub fn archive_heads<S: Source>(
         // A step without work has a cost too, so that the caller's loop ends with its budget of bytes.
         return Ok(BLOCK_OVERHEAD);
     };
-    // The blocks are read without the lock. Writes may change heads meanwhile, but only a move changes the
-    // archive.
+    // The blocks are read without the lock. Writes may change index entries meanwhile, but only a move
+    // changes the archive.
     let mut archived = BTreeMap::new();
     for (_, id) in &step.blocks {
         let block = source.head_block(*id)?.expect("only a move replaces a block");
@@ -130,8 +132,8 @@ impl Archive {
         Sizes { heads_per_block_max, blocks_per_group_max }
     }
 
-    /// The group at the hand. If it has lost most of its heads, then also the following ones with which it
-    /// can be merged.
+    /// The group at the hand. If it has lost most of its index entries, then also the following ones with
+    /// which it can be merged.
     fn groups_at_hand(&self, sizes: Sizes) -> Vec<Group<'_>> {
         let mut groups = Vec::new();
         let mut heads = 0;
@@ -153,8 +155,8 @@ impl Archive {
 }
 
 impl StoredLog {
-    /// Whether archived heads are overdue for deletion at `retention_clock_ms`, so that the hand has to go
-    /// round although memory is not short.
+    /// Whether archived index entries are overdue for deletion at `retention_clock_ms`, so that the hand has
+    /// to go round although memory is not short.
     #[must_use]
     pub fn has_obsolete_heads(&self, retention: Retention, retention_clock_ms: u64) -> bool {
         self.archive
@@ -163,8 +165,8 @@ impl StoredLog {
     }
 
     /// Advances the hand, and decides what to do in the range that it has passed. Returns `None` if that is
-    /// nothing. A group is compacted if its recent block has no space, if it can be merged with the next
-    /// ones, or if it has an empty head from before `overdue_ms`.
+    /// nothing. A group is rewritten if its recent block has no space, if it can be merged with the next
+    /// ones, or if it has an empty index entry from before `overdue_ms`.
     fn plan_move(&mut self, overdue_ms: u64, block_bytes: usize) -> Option<Move> {
         // A round begins. Adding blocks only ever lowers this time, so it is computed anew here.
         if self.archive.hand.is_empty() {
@@ -175,7 +177,7 @@ impl StoredLog {
         let groups = self.archive.groups_at_hand(sizes);
         let end = groups.last().and_then(|group| group.end);
 
-        // The topics of the latest messages stay. Those are at most half of the heads.
+        // The topics of the latest messages stay. Those are at most half of the index entries.
         let idle_to = self.header.commit.0.saturating_sub(self.heads.len() as u64 / 2);
         let range =
             self.heads.range::<SmolStr, _>((Included(&self.archive.hand), end.map_or(Unbounded, Excluded)));
@@ -183,7 +185,8 @@ impl StoredLog {
             range.filter(|(_, head)| head.is_empty() || head.last.0 <= idle_to).map(|(topic, _)| topic);
         let topics: Vec<SmolStr> =
             idle.by_ref().take(NEW_BLOCKS_MAX * sizes.heads_per_block_max).cloned().collect();
-        // The hand stays in this group if it has more idle heads. After the last group, it begins again.
+        // The hand stays in this group if it has more idle index entries. After the last group, it begins
+        // again.
         let next_hand = idle.next().or(end).cloned().unwrap_or_default();
 
         let needs_cleanup =
@@ -202,10 +205,10 @@ impl StoredLog {
     }
 
     /// Replaces the blocks of a move, and takes its topics out of memory. `heads` are those of the replaced
-    /// blocks. A compaction also deletes the heads without messages whose time is at most `deleted_to_ms`.
-    /// Returns the space that the new blocks take.
+    /// blocks. A rewrite of a group also deletes the index entries without messages whose time is at most
+    /// `deleted_to_ms`. Returns the space that the new blocks take.
     fn apply_move(&mut self, step: Move, mut heads: BTreeMap<SmolStr, Head>, deleted_to_ms: u64) -> usize {
-        // A head in memory is at least as new as its archived copy, so that copy is dropped.
+        // An index entry in memory is at least as new as its archived copy, so that copy is dropped.
         heads.retain(|topic, _| !self.heads.contains_key(topic));
         for topic in step.topics {
             let head = self.unload_head(&topic);
@@ -216,8 +219,8 @@ impl StoredLog {
             let (key, _) = &step.blocks[0];
             return self.add_head_block(key.clone(), &Vec::from_iter(heads));
         }
-        // Only here are all copies of a head at hand. Deleting the newest one alone would bring back an older
-        // one.
+        // Only here are all copies of an index entry at hand. Deleting the newest one alone would bring back
+        // an older one.
         for (topic, head) in heads.extract_if(.., |_, head| head.is_empty() && head.time_ms <= deleted_to_ms)
         {
             // From now on, a subscriber whose cursor is before the last message of this topic gets a gap.

@@ -1,8 +1,8 @@
 //! Explores rule D22: the committed log alone decides what a replica retains, and what is gone stays gone.
 //!
 //! The model removes each message at the moment at which it is displaced or too old. A leader and a follower
-//! remove nothing until they compaction. The follower misses any part of the log, and catches up by entries
-//! or by chunks, with a clock that is a year ahead.
+//! remove nothing until they compact their blocks. The follower misses any part of the log, and catches up by
+//! entries or by chunks, with a clock that is a year ahead.
 
 use super::{BODY_BYTES, Disk, PARTITION, START_MS, TICK_MS, any_retention, classes_with, topic_name};
 use multibeam_model::Time;
