@@ -2,7 +2,7 @@
 //!
 //! Each thread owns one [`Endpoint`]: the consumer of its own ring, and a producer for the ring of each
 //! participant. Pushed items are collected per destination and published in batches. A push cannot fail: the
-//! caller checks [`free_capacity`](Endpoint::free_capacity) *before* it builds a command, and postpones the
+//! caller checks [`free_capacity`](Endpoint::free_capacity) before it builds a command, and postpones the
 //! work if there is none.
 //!
 //! One turn of a thread:

@@ -15,10 +15,10 @@
 //! ```
 //!
 //! **Publishing.** A producer claims a batch by advancing `tail` once, writes it, and publishes it as one
-//! *range* with a release store to the word of its first slot. That word contains the range's number (its
-//! position + 1), producer, lane and number of items. The consumer loads it once and then takes the items
-//! without reading shared words. The other slots of the range get the same number, so that no word is older
-//! than one lap.
+//! `Range` with a release store to the word of its first slot. That word contains the range's number (its
+//! position + 1), producer, slot class ([`Lane`]) and number of items. The consumer loads it once and then
+//! takes the items without reading shared words. The other slots of the range get the same number, so that no
+//! word is older than one lap.
 //!
 //! **Writers.** Producers write `tail`, slots and their own `wants_capacity`. The consumer writes the
 //! released counters, once per drain, and clears `wants_capacity`. It never writes to a slot.
@@ -53,13 +53,13 @@ const _: () = assert!(usize::BITS == 64);
 // A range has 16 bits for its producer.
 const _: () = assert!(PRODUCERS_MAX <= 1 << 16);
 
-/// The part of its producer's quota that an entry uses.
+/// The slot class: the part of its producer's quota that an entry uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Lane {
     /// May be pushed whenever the producer has [`free_capacity`](Producer::free_capacity).
     Command,
     /// The answer to a request of the consumer, which reserved a reply slot before it sent the request. It
-    /// may reuse the slot once the reply is popped *and* [released](Consumer::release).
+    /// may reuse the slot once the reply is popped and [released](Consumer::release).
     Reply,
 }
 
@@ -173,7 +173,7 @@ impl<T> Producer<T> {
     /// Pushes one item. Does not wake the consumer; the caller must do that afterwards.
     ///
     /// # Panics
-    /// If the item exceeds the lane's quota; nothing is pushed then.
+    /// If the item exceeds the quota of its slot class; nothing is pushed then.
     #[inline]
     pub fn push(&mut self, lane: Lane, item: T) {
         self.claim_quota(lane, 1);
@@ -186,11 +186,11 @@ impl<T> Producer<T> {
     }
 
     /// Pushes all items with one claim, in order and without items of other producers in between, and leaves
-    /// the vector empty. They become visible together, or one lane after the other where the lane changes.
-    /// Does not wake the consumer; the caller must do that afterwards.
+    /// the vector empty. They become visible together, or one part after the other where the slot class
+    /// changes. Does not wake the consumer; the caller must do that afterwards.
     ///
     /// # Panics
-    /// If the items exceed the quota of a lane; nothing is pushed then.
+    /// If the items exceed the quota of a slot class; nothing is pushed then.
     pub fn push_batch(&mut self, items: &mut Vec<(Lane, T)>) {
         if items.is_empty() {
             return;
@@ -209,10 +209,10 @@ impl<T> Producer<T> {
         }
     }
 
-    /// Like [`push_batch`](Self::push_batch), for items of one lane.
+    /// Like [`push_batch`](Self::push_batch), for items of one slot class.
     ///
     /// # Panics
-    /// If the items exceed the lane's quota; nothing is pushed then.
+    /// If the items exceed the quota of their slot class; nothing is pushed then.
     #[inline]
     pub fn push_all(&mut self, lane: Lane, items: &mut Vec<T>) {
         if items.is_empty() {
@@ -421,7 +421,7 @@ impl<T> Drop for Consumer<T> {
     }
 }
 
-/// Number of entries by lane, since the ring was created.
+/// Number of entries by slot class, since the ring was created.
 #[derive(Debug, Clone, Copy, Default)]
 struct LaneCounts {
     commands: usize,

@@ -180,7 +180,7 @@ pub(crate) unsafe fn publish_range<T>(
     first.publish(start, range);
 }
 
-/// Adjacent items of one producer and lane, published by one store.
+/// Adjacent items of one producer and slot class, published by one store.
 ///
 /// ```text
 ///  63           32 31       16   15  14        0

@@ -9,11 +9,11 @@
 //!      └─ replaced: value 6 ──► waits until every reader that may have seen it has unpinned ──► dropped
 //! ```
 //!
-//! A replaced value is *retired*, and dropped two epochs later (`crossbeam-epoch`). An epoch ends when all
-//! readers have released what they loaded in it or before, so one reader that holds a value keeps everything
-//! retired since then alive. That is bounded: while [`RETIRED_MAX`] values are retired, publishing fails.
-//! Values are dropped by the thread that ends an epoch: mostly the publisher, otherwise a reader, in one of
-//! 128 loads. Dropping the last handle of the cell drops all values.
+//! As usual in epoch-based reclamation (`crossbeam-epoch`), a replaced value is retired, and dropped two
+//! epochs later. An epoch ends when all readers have released what they loaded in it or before, so one reader
+//! that holds a value keeps everything retired since then alive. That is bounded: while [`RETIRED_MAX`]
+//! values are retired, publishing fails. Values are dropped by the thread that ends an epoch: mostly the
+//! publisher, otherwise a reader, in one of 128 loads. Dropping the last handle of the cell drops all values.
 #![allow(
     unsafe_code,
     reason = "dereferences and frees what an epoch protects; each access says why it is safe"

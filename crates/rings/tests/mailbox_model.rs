@@ -50,7 +50,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// Queues and outboxes by destination, and unreleased items by lane.
+/// Queues and outboxes by destination, and unreleased items by slot class.
 #[derive(Debug, Default)]
 struct Reference {
     rings: [VecDeque<(usize, Lane, u64)>; PARTICIPANTS],

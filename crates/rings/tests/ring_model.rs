@@ -11,9 +11,9 @@ use proptest::prelude::*;
 enum How {
     OneByOne,
     LaneByLane,
-    /// In one batch, one lane after the other.
+    /// In one batch, one slot class after the other.
     Sorted,
-    /// In one batch, alternating the lanes.
+    /// In one batch, alternating the slot classes.
     Mixed,
 }
 
@@ -54,7 +54,7 @@ fn quotas() -> impl Strategy<Value = Vec<Quota>> {
 /// Expected state of a producer.
 #[derive(Debug, Clone, Copy, Default)]
 struct Expected {
-    /// Pushed and not released, by lane.
+    /// Pushed and not released, by slot class.
     commands: usize,
     replies: usize,
     waiting: bool,

@@ -1,6 +1,6 @@
-//! [`Shard`]: the state machine of one thread of the data plane. It holds the owners, puts the steps of a
-//! turn in order, and passes each input to the owner that it is for. An *owner* is a module that holds one
-//! part of the state, such as the partitions or the clients. A *turn* is one iteration of the event loop.
+//! [`Shard`]: the state machine of one thread of the data plane. It holds the components, such as the
+//! partitions or the clients, each of which owns one part of the state. It puts the steps of a turn in order,
+//! and passes each input to the component that it is for.
 //!
 //! | module | what it dispatches |
 //! | --- | --- |
@@ -20,12 +20,13 @@
 //!
 //! [`Shard::stage`] encodes output when a socket is writable, and [`Shard::commit`] applies what the socket
 //! has accepted. Topic logs only get messages from commands and from [`Shard::commit_publishes`], and neither
-//! may be called between a staging and its commit.
+//! may be called between these two calls.
 //!
 //! A connection that closes with a code exists until [`Shard::closed`] is called. The event loop discards its
 //! further input.
 
-/// Borrows the services and all owners below them. This is a macro so that the other fields stay available.
+/// Borrows the services and all components below them. This is a macro so that the other fields stay
+/// available.
 macro_rules! services {
     ($shard:ident) => {{
         let Shard {
@@ -244,8 +245,8 @@ impl Shard {
         }
     }
 
-    /// Runs the owners that work without input from a socket, and then the publish queue. This comes before
-    /// the commits, so that what they publish can be committed in the same turn.
+    /// Runs the components that work without input from a socket, and then the publish queue. This comes
+    /// before the commits, so that what they publish can be committed in the same turn.
     fn advance_publishers(&mut self, now: Time) {
         self.internal().receive(now);
         self.services().advance(now);
@@ -256,8 +257,8 @@ impl Shard {
         self.api().advance(now);
         self.api.send_results(&mut self.outbox);
         self.partitions().reroute(now).into_iter().for_each(|reply| self.clients().handle_reply(reply));
-        // The publish queue has the expensive publishes that wait for their user's turn. It gets as much work
-        // as one connection, and returns only refusals.
+        // The publish queue has the expensive publishes, which are served round-robin by user. It gets as
+        // much work as one connection, and returns only refusals.
         let work_max = self.turn.end_of_share();
         while let Some(reply) = self.partitions().poll_publish_queue(work_max, now) {
             self.clients().handle_reply(reply);
@@ -366,8 +367,8 @@ impl Shard {
         let Some(committed) = self.partitions().poll_commit(partition, has_lease) else { return false };
         match committed {
             Committed::Entry(offset, entry) => {
-                // Only a message from a snapshot names its predecessor. This one follows the head of its
-                // topic.
+                // Only a message from a snapshot names its predecessor. This one follows the end offset of
+                // its topic.
                 let prev = None;
                 self.subscriptions().add_committed(partition, offset, prev, &entry);
                 self.outbox.entries().release(entry);
@@ -412,7 +413,7 @@ impl Shard {
 
     /// When the next turn has to run even without an event.
     pub fn wake(&self) -> Wake {
-        // All fields are named, so that a new owner can't be left out.
+        // All fields are named, so that a new component can't be left out.
         let Self {
             turn,
             logs,
@@ -429,7 +430,8 @@ impl Shard {
             unfinished,
             // It only records what the others do.
             trace: _,
-            // The others work only when a client is touched, or when the timer of its connection expires.
+            // The others work only when the state of a client changes, or when the timer of its connection
+            // expires.
             driver: _,
             protocols: Protocols { mqtt, .. },
         } = self;
@@ -463,8 +465,8 @@ impl Shard {
         !self.turn.has_lease && self.partitions.has_uncommitted()
     }
 
-    /// Whether requests wait for other nodes: for the record of a partition, for its leader, or for the owner
-    /// of a session. The back end that checks logins counts as such a node. For tests.
+    /// Whether requests wait for other nodes: for the partition state, for its leader, or for the owner of a
+    /// session. The back end that checks logins counts as such a node. For tests.
     #[must_use]
     pub fn awaits_peers(&self) -> bool {
         self.partitions.awaits_peers(&self.logs)
@@ -559,13 +561,13 @@ impl Shard {
         self.logs.needed()
     }
 
-    /// What its clients use of `users_bytes_max`, and what the children of a split have on loan from there.
+    /// What its clients use of `users_bytes_max`, and what the children of a split have reserved there.
     #[must_use]
     pub fn users_and_loan_bytes(&self) -> (usize, usize) {
         (self.clients.ledger.bytes(), self.logs.loan_bytes() + self.partitions.key_loan_bytes())
     }
 
-    /// Sets how much the children on this shard may have on loan, beyond which their plan is dropped (G10).
+    /// Sets how much the children on this shard may reserve, beyond which their plan is dropped (G10).
     pub const fn set_loan_bytes_max(&mut self, bytes_max: usize) {
         self.logs.set_loan_bytes_max(bytes_max);
     }
@@ -588,8 +590,8 @@ impl Shard {
         self.logs.len()
     }
 
-    /// Frees memory after the last socket was closed. Owners only shrink their containers and drop caches for
-    /// this. They never drop an entry, because the internal client and the clients of the HTTP API go on.
+    /// Frees memory after the last socket was closed. Components only shrink their containers and drop caches
+    /// for this. They never drop an entry, because the internal client and the clients of the HTTP API go on.
     pub fn release_memory(&mut self) {
         debug_assert!(self.turn.stats.load(Stat::Connections) <= self.api.clients() as u64);
         self.outbox.release_memory();
@@ -602,7 +604,7 @@ impl Shard {
         }
     }
 
-    /// Checks the invariants of all owners, which takes time in proportion to the size of the shard. With
+    /// Checks the invariants of all components, which takes time in proportion to the size of the shard. With
     /// debug assertions, [`Shard::commit_publishes`] calls it from time to time.
     ///
     /// # Panics
@@ -624,8 +626,8 @@ impl Shard {
         self.queries.invariants();
     }
 
-    // Each of the following methods lends an owner its state, together with that of the owners which it may
-    // use.
+    // Each of the following methods lends a component its state, together with that of the components which
+    // it may use.
 
     #[inline]
     fn partitions(&mut self) -> Partitions<'_> {

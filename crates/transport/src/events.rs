@@ -73,7 +73,7 @@ impl EventRequest {
     }
 }
 
-/// Whether a stranger could own the name in a `Host` header. That is not so for an address, for a single
+/// Whether an attacker could own the name in a `Host` header. That is not so for an address, for a single
 /// label such as the name of a container, and for the domains of private networks.
 fn is_public_name(host: &[u8]) -> bool {
     let host = String::from_utf8_lossy(host).to_ascii_lowercase();

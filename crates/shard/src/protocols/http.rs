@@ -14,8 +14,8 @@
 //! ring has a free slot. The HTTP threads limit them, because they charge each call to its user until the
 //! result has arrived.
 //!
-//! The shard *touches* a client when it may have output or may go on. A client is *stalled* while it may not
-//! send requests, and is touched when that ends. A *producer* is a publisher as deduplication knows it.
+//! The shard wakes a client when it may have output or may go on. A client that may not send requests is
+//! stalled, and is woken when that ends.
 
 mod history;
 mod page;
@@ -233,7 +233,7 @@ impl Api<'_> {
         let session = self.state.session(id).expect("the client exists");
         let ended = session.advance(&mut self.broker, id, now);
         let client = self.broker.client(id);
-        // The client can only take a further call if nothing of this one is left. One that is owed a redirect
+        // The client can only take a further call if nothing of this one is left. One with a pending redirect
         // has to go, because a node that drains waits for its clients to leave.
         let is_usable = client.phase() == Phase::Open
             && client.are_requests_done()

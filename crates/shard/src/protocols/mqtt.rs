@@ -5,11 +5,11 @@
 //! | --- | --- |
 //! | `connection` | the state of one connection: its deadlines, and what its input waits for |
 //! | `replies` | the packets that answer those of the client, in their order |
-//! | `ownership` | the claim of a connection on the record of its session, and when that is saved |
+//! | `ownership` | the claim of a connection on the owned value of its session, and when that is saved |
 //! | `session` | what outlives a connection: subscriptions with their cursors, and packets in flight |
-//! | `store` | the records of the sessions that this shard owns, and their wills |
+//! | `store` | the stored sessions that this shard owns, and their wills |
 //! | `will_mark` | cancels a delayed will if its client is back under another client id |
-//! | `client_ids` | gives each client id to one connection, for sessions without a record |
+//! | `client_ids` | gives each client id to one connection, for sessions without an owned value |
 //! | `session_event` | what these two tell a connection |
 //! | `input` | decodes packets, and handles publishes and acknowledgements |
 //! | `connect` | CONNECT: admission, the claim of the session, and its restore |
@@ -363,7 +363,7 @@ impl Mqtt<'_> {
         }
     }
 
-    /// Lets the sessions take the steps that are due, and passes their event to the connections.
+    /// Lets the sessions take the steps that are due, and passes their events to the connections.
     pub(crate) fn advance(&mut self) {
         let MqttState { store, client_ids, .. } = self.state;
         // In the partitions that this shard leads, these holders have lost their client ids to later
@@ -392,8 +392,8 @@ impl Mqtt<'_> {
         self.advance_shared();
     }
 
-    /// Lets the event loop check a connection that is about to get event. Returns false if it has gone or is
-    /// ending.
+    /// Lets the event loop check a connection that is about to get an event. Returns false if it has gone or
+    /// is ending.
     fn touch_if_open(&mut self, id: ConnectionId) -> bool {
         let is_open = self.broker.find_client(id).is_some_and(ClientView::accepts_input);
         if is_open {
@@ -428,10 +428,10 @@ impl Mqtt<'_> {
     }
 
     /// Gives up the session of a connection that is ending. It is called again when the connection is
-    /// removed, and the record is closed only the first time.
+    /// removed, and the owned value is closed only the first time.
     ///
-    /// It releases the holds on shared subscriptions and the client id. If the session has a record, the
-    /// store writes its final state, and publishes its will unless that was discarded.
+    /// It releases the holds on shared subscriptions and the client id. If the session has an owned value,
+    /// the store writes its final state, and publishes its will unless that was discarded.
     fn close_session(&mut self, id: ConnectionId, now: Time) {
         let code = self.client(id).close_code();
         self.leave_groups(id);
@@ -451,8 +451,8 @@ impl Mqtt<'_> {
                 will_after = ?ending.will_after,
                 "releasing an mqtt session"
             );
-            // The claim outlives the connection until the record is released, so the user goes on paying for
-            // it.
+            // The claim outlives the connection until the owned value is released, so the user goes on paying
+            // for it.
             let bytes = ownership.bytes() + ending.state.as_ref().map_or(0, Vec::len);
             self.state.store.close(claim, ending, || self.broker.keep_charge(id, bytes), now);
         }

@@ -9,7 +9,7 @@
 //! | module | what it does |
 //! | --- | --- |
 //! | `request` | parses `GET /v1/subscribe` |
-//! | `response` | the head of the response, and the problems that end it |
+//! | `response` | the response header, and the problems that end it |
 //! | `id` | the id of an event, from which a stream resumes |
 //! | `encoded` | a message as an event, which the streams of a shard share |
 //! | `output` | writes the response and its events |
@@ -85,8 +85,8 @@ pub(crate) struct Stream {
     is_heartbeat_owed: bool,
     /// A cursor has moved without an event since the last id.
     is_id_owed: bool,
-    /// When the next heartbeat is due, or was due if it is owed. Before [`Step::Streaming`], when the present
-    /// step began.
+    /// When the next heartbeat is due, or was due if it is overdue. Before [`Step::Streaming`], when the
+    /// present step began.
     timer: Time,
     rare: Option<Box<Rare>>,
 }
@@ -110,7 +110,7 @@ enum Step {
 /// State that an idle stream does not have.
 #[derive(Debug, Default)]
 struct Rare {
-    /// The web page that has asked, until the head of the response is written.
+    /// The web page that has asked, until the response header is written.
     origin: Option<Box<str>>,
     /// The headers that a preflight request of CORS has asked for, until they are allowed.
     preflight: Option<Box<str>>,
@@ -194,7 +194,7 @@ impl ConnectionState for Stream {
         client.has_answers() || self.is_heartbeat_owed
     }
 
-    /// No event can be written before the head of the response, which waits for the answers.
+    /// No event can be written before the response header, which waits for the answers.
     fn may_deliver(&self, _client: ClientView<'_>) -> bool {
         self.step == Step::Streaming
     }

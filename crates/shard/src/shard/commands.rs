@@ -1,8 +1,7 @@
 //! The commands of other threads, among them the changes of the cluster metadata.
 //!
-//! A *copy* is this shard's copy of a topic log that it *follows* at the log's home shard. The *watermark* of
-//! a partition is the position before which all copies here have received their messages. The *routes* are
-//! the shard's view of the cluster metadata.
+//! This shard keeps copies of the topic logs that it reads from their home shards. All its copies have
+//! received the messages before the watermark of their partition.
 
 use super::Shard;
 use multibeam_broker::commands::PeerInput;
@@ -221,13 +220,13 @@ impl Shard {
         debug!(shard = self.turn.setup.id.0, epoch = routes.epoch, "applying new routes");
         let has_new_classes = routes.classes != self.turn.routes().classes;
         self.outbox.announce_switch(&routes, &self.turn);
-        // The classes come first, because the records may be those of new partitions.
+        // The classes come first, because the partition states may be those of new partitions.
         if let Some(classes) = routes.classes.as_ref().filter(|classes| **classes != self.turn.config.classes)
         {
             self.set_classes(classes);
         }
         self.clients().handle_revocations(&routes.revoked, now);
-        // These owners compare the new routes with the present ones, which are therefore replaced only
+        // These components compare the new routes with the present ones, which are therefore replaced only
         // afterwards.
         self.services.handle_routes(&mut self.turn, &routes, now);
         self.protocols.mqtt.handle_routes(self.turn.routes(), &routes, now);

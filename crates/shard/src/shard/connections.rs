@@ -260,8 +260,8 @@ impl Shard {
     }
 
     /// The next connection whose output, deadline or stall may have changed. Its protocol handles the change
-    /// first. Clients without a socket are passed to their owners instead of being returned. Those are the
-    /// node's internal client and the clients of the HTTP API.
+    /// first. Clients without a socket are passed to their components instead of being returned. Those are
+    /// the node's internal client and the clients of the HTTP API.
     pub fn poll_touched(&mut self) -> Option<ConnectionId> {
         loop {
             let id = self.clients.poll_touched()?;

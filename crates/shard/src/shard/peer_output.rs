@@ -1,8 +1,8 @@
-//! [`PeerOutput`]: collects the messages for other nodes from their owners, and fills the buffers of the
+//! [`PeerOutput`]: collects the messages for other nodes from the components, and fills the buffers of the
 //! links.
 //!
-//! What has to be sent stays with its owner until there is a buffer for it, so nothing queues up for a slow
-//! node.
+//! What has to be sent stays with its component until there is a buffer for it, so nothing queues up for a
+//! slow node.
 
 use multibeam_broker::commands::peer_message::PeerMessage;
 use multibeam_broker::commands::{BUFFER_BYTES, Outbox, Peer};
@@ -21,7 +21,7 @@ use multibeam_wire::link::NodeId;
 /// turn.
 const DELIVERIES_SHARE: u64 = 8;
 
-/// The owners that have messages for other nodes, with those that they use.
+/// The components that have messages for other nodes, with those that they use.
 pub(super) struct PeerOutput<'a> {
     pub(super) turn: &'a mut Turn,
     pub(super) trace: &'a mut Trace,

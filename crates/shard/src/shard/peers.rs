@@ -1,7 +1,7 @@
 //! The messages that the home shards of a partition on other nodes have sent to this one.
 //!
-//! A node without a replica *follows* the topic logs of an *upstream* node, and keeps *copies* of them. The
-//! *watermark* of a partition is the position before which all these copies have received their messages.
+//! A node without a replica reads the topic logs of an upstream node, and keeps copies of them. All these
+//! copies have received the messages before the watermark of their partition.
 
 use super::Shard;
 use super::unfinished::Step;
@@ -126,7 +126,7 @@ impl Shard {
         self.partitions.queue_commit(partition);
     }
 
-    /// Passes a valid message to the owner that it is for.
+    /// Passes a valid message to the component that it is for.
     fn handle_peer_message(
         &mut self,
         from: &PeerMessages,

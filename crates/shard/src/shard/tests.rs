@@ -1,5 +1,5 @@
-//! Tests of owners that work together, and the rig that they share: home shards on several nodes with links
-//! between them.
+//! Tests of components that work together, and the rig that they share: home shards on several nodes with
+//! links between them.
 
 mod attempts;
 mod commit;
@@ -63,7 +63,7 @@ fn routes(own: u64, epoch: u64, records: impl Into<BTreeMap<PartitionId, Partiti
     Arc::new(Routes::new(replica(own), epoch, Some(classes().into()), records.into()))
 }
 
-/// A record in which the first of `in_sync` leads.
+/// A partition state in which the first of `in_sync` leads.
 fn partition_info(epoch: u64, generation: u64, in_sync: &[u64], placed: &[u64]) -> PartitionInfo {
     PartitionInfo {
         generation: Generation(generation),

@@ -1,5 +1,5 @@
 //! [`Channels`]: the subscriptions of a connection. Its client refers to them by their topics, which it calls
-//! *channels*, and the broker by ids that are assigned here.
+//! channels, and the broker by ids that are assigned here.
 
 use multibeam_broker::numbers::RequestNumber;
 use multibeam_wire::SubscriptionId;

@@ -1,5 +1,5 @@
-//! The handshake, and the token of a connection. The topics in that token become *server-side
-//! subscriptions*, whose positions are part of the reply to the connect.
+//! The handshake, and the token of a connection. The topics in that token become server-side subscriptions,
+//! whose positions are part of the reply to the connect.
 
 use super::channels::Channel;
 use super::connection::Step;

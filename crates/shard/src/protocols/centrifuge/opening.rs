@@ -2,7 +2,7 @@
 //! recovered.
 //!
 //! The SDKs can only learn of a gap from that reply. So the reply waits until the cursor has reached a
-//! message or the head of its topic, and the gaps on the way there make it a failed recovery.
+//! message or the end offset of its topic, and the gaps on the way there make it a failed recovery.
 
 use multibeam_broker::subscription::outgoing::Started;
 use multibeam_model::Time;

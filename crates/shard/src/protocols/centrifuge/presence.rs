@@ -1,4 +1,4 @@
-//! The users of a channel, as a subscription to their last values finds them. `services/presence.rs`
+//! The users of a channel, as a subscription to their last values finds them. `crates/broker/src/presence.rs`
 //! publishes those values, of which a user has one for each shard with a connection of it.
 
 use super::replies::Replies;

@@ -1,8 +1,8 @@
 //! [`Reading`]: reads one page of history through a temporary subscription.
 //!
-//! Each partition of a filter usually has only a small *share* of the page, so it is asked for little more
-//! than that. Forwards, its pages then grow until the page needs no more of it. Backwards, a second
-//! subscription reads the few partitions again whose share was too small.
+//! Each partition of a filter usually has only a small part of the page, so it is asked for little more than
+//! that. Forwards, its pages then grow until the page needs no more of it. Backwards, a second subscription
+//! reads the few partitions again whose part was too small.
 
 use super::page::JsonPage;
 use multibeam_broker::clients::Phase;
@@ -61,7 +61,7 @@ enum Pass {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum PageState {
     Complete,
-    /// The client is touched when it can go on.
+    /// The client is woken when it can go on.
     Incomplete,
 }
 
@@ -183,7 +183,7 @@ impl Reading {
             })?;
             self.receive_answers(broker, id, request, now)?;
         }
-        // The subscription has not started yet. Its answer touches the client.
+        // The subscription has not started yet. Its answer wakes the client.
         let (Step::Deliver, Some(page)) = (self.step, &mut self.page) else {
             return Ok(PageState::Incomplete);
         };

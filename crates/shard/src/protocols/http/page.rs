@@ -60,8 +60,8 @@ impl JsonPage {
         for cursor in out.cursors() {
             let started = out.started(cursor.sub).ok_or(ErrorCode::Offline)?;
             let partition = partition_of(&cursor);
-            // Each partition is read from the start of its cursor to its present head, or to the bound of a
-            // request that reads backwards.
+            // Each partition is read from the start of its cursor to its present end offset, or to the bound
+            // of a request that reads backwards.
             let source = Source::new(partition, started.from, started.head);
             sources.push(match &request.range {
                 HistoryRange::Before(SavedCursor::Topic(bound)) => {

@@ -1,19 +1,19 @@
 //! [`ClientIds`]: gives each MQTT client id to one connection in the cluster, for the sessions that need no
-//! record.
+//! owned value.
 //!
-//! A session is *transient* if it has neither a will nor an expiry. Nothing of it outlives its connection, so
-//! it only has to be closed when another connection uses its client id. It
-//! [reserves](multibeam_broker::partition::reservations) the topic that its record would have:
+//! These sessions are transient: they have neither a will nor an expiry. Nothing of such a session outlives
+//! its connection, so it only has to be closed when another connection uses its client id. It
+//! [reserves](multibeam_broker::partition::reservations) the topic that its owned value would have:
 //!
 //! ```text
 //!  shard of the new connection      leader of the topic                 shard of the former connection
-//!  reserve ───────────────────────► no record: note the holder
+//!  reserve ───────────────────────► no value: note the holder
 //!  CONNACK ◄─────────────────────── result          eviction ─────────► close
 //! ```
 //!
-//! The first write of a record evicts the holder in the same way. A shard reserves its ids again when their
-//! partition has a new leader, and when it may have missed an eviction. Of two holders of an id, the one that
-//! connected first is then closed.
+//! The first write of an owned value evicts the holder in the same way. A shard renews its reservations when
+//! their partition has a new leader, and when it may have missed an eviction (`Reminders`). Of two holders of
+//! an id, the one that connected first is then closed.
 //!
 //! A stored session would be too expensive for these clients, even in a class in memory. It takes about 1.5
 //! KB with three replicas, and a replicated write for each connect and disconnect. A reservation takes about
@@ -62,7 +62,7 @@ struct Transient {
     /// That of its [`ConnectionId`].
     generation: u32,
     step: Step,
-    /// It waits to remind the leader of its reservation.
+    /// It waits to renew its reservation at the leader.
     has_queued_reminder: bool,
 }
 
@@ -96,7 +96,7 @@ pub(super) struct ClientIds {
     /// The requests that have no result yet. Any other send is an eviction.
     sent: BTreeMap<SendId, Request>,
     reminders: Reminders,
-    /// The sessions that have to send a reminder, until their users are looked up.
+    /// The sessions that have to renew their reservations, until their users are looked up.
     new_reminders: Vec<ConnectionId>,
     evictions: Evictions,
     session_event: VecDeque<(ConnectionId, SessionEvent)>,
@@ -129,8 +129,8 @@ impl ClientIds {
     ///
     /// `key` stands for the user and the client id. `payer` is the user in whose turn the request is sent.
     pub(super) fn claim(&mut self, id: ConnectionId, payer: Payer, key: SessionKey, turn: &mut Turn) {
-        // If the clock of the former holder is ahead, this session is refused. It then wins by writing a
-        // record.
+        // If the clock of the former holder is ahead, this session is refused. It then wins by writing an
+        // owned value.
         let by_clock = turn.wall_ms(turn.now) << RANDOM_BITS | turn.random.below(1 << RANDOM_BITS);
         // The ids of a shard have to be unique, because an eviction names nothing else.
         let holder_id = by_clock.max(self.last_holder_id + 1);
@@ -190,8 +190,7 @@ impl ClientIds {
 
     /// Takes the steps that are due, within one share of the turn.
     ///
-    /// `user_of` returns the user of a client, so that reminders are sent round-robin by user. A *reminder*
-    /// reserves an id again for a session that has it already.
+    /// `user_of` returns the user of a client, so that reservations are renewed round-robin by user.
     pub(super) fn advance(
         &mut self,
         topics: &mut ServiceTopics,
@@ -254,11 +253,11 @@ impl ClientIds {
     }
 
     /// Handles the leader's answer to a request. A first request ends with [`SessionEvent::Claimed`] or
-    /// [`SessionEvent::NeedsRecord`]. A reminder or a release that has failed is repeated after a pause.
+    /// [`SessionEvent::NeedsRecord`]. A renewal or a release that has failed is repeated after a pause.
     fn handle_result(&mut self, request: Request, result: Result<(), ErrorCode>, turn: &Turn) {
         self.requests.handle_done(request);
-        // `ValueChanged` is an answer: the id has a record, or a later holder. Any other error leaves that
-        // open.
+        // `ValueChanged` is an answer: the id has an owned value, or a later holder. Any other error leaves
+        // that open.
         let has_failed = result.is_err_and(|code| code != ErrorCode::ValueChanged);
         let id = match request {
             Request::First(id, _) | Request::Reminder(id) => id,
@@ -278,21 +277,21 @@ impl ClientIds {
         }
         let is_accepted = self.sessions[id.slot].step == Step::Accepted;
         match result {
-            // A reminder has succeeded.
+            // A renewal has succeeded.
             Ok(()) if is_accepted => {}
             Ok(()) => {
                 self.sessions[id.slot].step = Step::Accepted;
                 self.session_event
                     .push_back((id, SessionEvent::Claimed { first_claim: 0, resumes: 0, resumed: None }));
             }
-            // If the request has no answer, the claim of the record finds out, with its own retries.
+            // If the request has no answer, the claim of the owned value finds out, with its own retries.
             Err(_) if !is_accepted => self.end(id.slot, SessionEvent::NeedsRecord),
             Err(code) if has_failed => {
                 debug!(client = ?id, ?code, "repeating the reminder for an mqtt client id");
                 self.queue_reminder(id.slot);
                 self.requests.pause(request, turn.now);
             }
-            // The reminder has found a record or a later holder.
+            // The renewal has found an owned value or a later holder.
             Err(_) => self.end(id.slot, SessionEvent::TakenOver),
         }
     }
@@ -320,7 +319,7 @@ impl ClientIds {
                 Some(epoch) => epoch,
                 // A client waits for this request, so it is sent in any case.
                 None if matches!(request, Request::First(..)) => 0,
-                // A partition without a leader has no reservations, and its next leader gets reminders.
+                // A partition without a leader has no reservations, and they are renewed at its next leader.
                 None => return None,
             };
             let holder = Holder { id: holder_id, membership, shard: turn.setup.id.0 };
@@ -354,7 +353,7 @@ impl ClientIds {
         Some(Prepared { action: Action::Reserve, key: session.key, holder_id: session.holder_id, user })
     }
 
-    /// Looks at the next session that may need a reminder. Returns false if there is none.
+    /// Looks at the next session that may have to renew its reservation. Returns false if there is none.
     fn remind_next(&mut self, turn: &mut Turn) -> bool {
         let Some((slot, scope)) = self.reminders.next_slot(self.sessions.slots()) else { return false };
         // A session that is still queued will send its first request anyway.
@@ -367,7 +366,7 @@ impl ClientIds {
         true
     }
 
-    /// Lets a session remind the leader of its reservation.
+    /// Lets a session renew its reservation at the leader.
     fn queue_reminder(&mut self, slot: ClientSlot) {
         if !std::mem::replace(&mut self.sessions[slot].has_queued_reminder, true) {
             self.new_reminders.push(self.connection(slot));
@@ -382,7 +381,7 @@ impl ClientIds {
         ConnectionId { slot, generation: self.sessions[slot].generation }
     }
 
-    /// Ends a session with this event. Even an evicted session is released, because a reminder may have
+    /// Ends a session with this event. Even an evicted session is released, because a renewal may have
     /// reserved its id again.
     fn end(&mut self, slot: ClientSlot, session_event: SessionEvent) {
         debug!(client = ?self.connection(slot), ?session_event, "transient mqtt session has lost its client id");

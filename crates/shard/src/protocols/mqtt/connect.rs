@@ -27,7 +27,7 @@ use smol_str::{SmolStr, format_smolstr};
 use std::borrow::Cow;
 use tracing::debug;
 
-/// Payload and headers of a will, which is part of the record of its session.
+/// Payload and headers of a will, which is part of the owned value of its session.
 const WILL_BYTES_MAX: usize = 4096;
 
 /// The length of the shortest CONNACK that accepts a client of MQTT 5.0.
@@ -127,11 +127,11 @@ impl Mqtt<'_> {
         self.broker.turn().config.session_expiry_max.as_secs().min(expiry_s.into()) as u32
     }
 
-    /// Begins to claim the record of the session, or only its client id if the session is transient.
+    /// Begins to claim the owned value of the session, or only its client id if the session has neither a
+    /// will nor an expiry.
     ///
-    /// A session is *transient* if it has neither a will nor an expiry. This also sets the terms of the
-    /// connection and begins its setup, which then waits for the result. It closes the connection if the will
-    /// is refused, or if the user may not store a session now.
+    /// This also sets the terms of the connection and begins its setup, which then waits for the result. It
+    /// closes the connection if the will is refused, or if the user may not store a session now.
     fn claim(&mut self, id: ConnectionId, connect: &Connect<'_>, now: Time) -> Result<(), Halted> {
         let number = |property| connect.properties.number(property);
         let client = self.client(id);
@@ -188,8 +188,8 @@ impl Mqtt<'_> {
         Ok(())
     }
 
-    /// Asks the store for the record of the session, and lets the setup wait for the result. It closes the
-    /// connection if the user stores sessions too fast, or has too many claims in progress.
+    /// Asks the store for the owned value of the session, and lets the setup wait for the result. It closes
+    /// the connection if the user stores sessions too fast, or has too many claims in progress.
     fn claim_record(&mut self, id: ConnectionId, request: Request) -> Result<(), Halted> {
         if let Err(code) = self.broker.admit_session(id) {
             return Err(self.fail_request(id, "storing the session", code));
@@ -214,8 +214,8 @@ impl Mqtt<'_> {
         Ok(())
     }
 
-    /// The client id of a transient session may have a record, so the connection has to resume or replace
-    /// that.
+    /// The client id of a transient session may have an owned value, so the connection has to resume or
+    /// replace that.
     pub(super) fn handle_needs_record(&mut self, id: ConnectionId) {
         debug!(client = ?id, "claiming a record for a transient mqtt session");
         let request = self.connection(id).setup().request.take().expect("the session is transient");
@@ -238,8 +238,8 @@ impl Mqtt<'_> {
             return Err(ErrorCode::BodyTooLong);
         }
         let turn = self.broker.turn();
-        // With the mark, a message of the same client on a later connection can cancel a delayed will. It
-        // would link the messages of a client, so a class that hides senders gets none.
+        // With the `VersionMark`, a message of the same client on a later connection can cancel a delayed
+        // will. It would link the messages of a client, so a class that hides senders gets none.
         let mark = (!turn.config.classes.hides_sender(&topic))
             .then(|| WillMark::new(will.payload, turn.wall_ms(turn.now)));
         // All copies of the will have this producer, so the partition stores it once, whichever nodes send

@@ -26,7 +26,8 @@ use std::time::Duration;
 /// Time for a CONNECT or SUBSCRIBE. It includes the failover of a partition, and the takeover of a session.
 const SETUP_MAX: Duration = Duration::from_secs(8);
 
-/// Packets in flight to any client, however many it allows. They are all listed in the record of its session.
+/// Packets in flight to any client, however many it allows. They are all listed in the owned value of its
+/// session.
 const IN_FLIGHT_MAX: u32 = 256;
 
 /// The low bits of a sequence number count the publishes of a connection, and the others count the
@@ -120,7 +121,7 @@ pub(super) enum Wait {
     SessionEvent,
     /// There is space for another reply.
     Replies,
-    /// The epoch of the messages at QoS 2 is saved.
+    /// The `epoch` of `Received`, which numbers the messages at QoS 2, is saved.
     Epoch,
 }
 
@@ -133,7 +134,7 @@ pub(super) struct Setup {
     pub(super) expected_events: usize,
     /// For CONNECT: whether the session existed.
     pub(super) is_session_present: bool,
-    /// For CONNECT: the request for a transient session, in case it turns out to have a record.
+    /// For CONNECT: the request for a transient session, in case it turns out to have an owned value.
     pub(super) request: Option<Request>,
     /// For SUBSCRIBE and UNSUBSCRIBE: the result of each filter that was handled.
     pub(super) results: Vec<FilterResult>,
@@ -235,8 +236,8 @@ impl Terms {
 }
 
 impl Producer {
-    /// The producer of a session with a record that was resumed this many times. Its sequence numbers are
-    /// higher than those of all earlier connections, so a publish of those that is still under way is not
+    /// The producer of a session with an owned value that was resumed this many times. Its sequence numbers
+    /// are higher than those of all earlier connections, so a publish of those that is still under way is not
     /// stored after a message of this one.
     pub(super) const fn of_session(first_claim: u64, resumes: u64) -> Self {
         // The session gets another producer when the count of its connections overflows.

@@ -1,9 +1,9 @@
 //! [`Deliveries`]: the sink that writes messages and gaps as PUBLISH packets, and gives them their packet
 //! ids.
 //!
-//! A packet in flight is *unsent* if it has its id before this connection has written it: an earlier
-//! connection has left it in the record, or its id is reserved for QoS 2 and has to be saved first. The
-//! packet is written when its subscription comes to its message. After a split, that may be in any [`Heir`].
+//! A packet in flight may have its id while it is still unsent on this connection: an earlier connection has
+//! left it in the owned value, or its id is reserved for QoS 2 and has to be saved first. The packet is
+//! written when its subscription comes to its message. After a split, that may be in any [`Heir`].
 
 use super::connection::{Connection, Terms};
 use super::session::{
@@ -37,7 +37,7 @@ pub(super) struct Deliveries<'a, 'b> {
     source: Source,
     /// Some packets in flight have an id, but are not sent yet.
     has_unsent: bool,
-    /// Some of those are shared between the heirs of a partition.
+    /// Some of those are from before a split, and may belong to any [`Heir`] of their partition.
     has_shared: bool,
     /// See [`Deliveries::has_freed`].
     has_freed: bool,
@@ -202,8 +202,9 @@ impl<'a, 'b> Deliveries<'a, 'b> {
         self.has_refused
     }
 
-    /// Gives up the shared packets that all their heirs have passed. `is_exhausted` means that no cursor has
-    /// anything left to deliver, so that one which rests before a packet will not come to it either.
+    /// Gives up the packets from before a split that each [`Heir`] has passed. `is_exhausted` means that no
+    /// cursor has anything left to deliver, so that one which rests before a packet will not come to it
+    /// either.
     pub(super) fn give_up_shared(&mut self, from: &mut Outgoing<'_>, is_exhausted: bool) {
         // A dismissed client has lost its cursors, and its next connection needs the packets.
         if !self.has_shared || from.client().is_dismissed() {
@@ -231,7 +232,8 @@ impl<'a, 'b> Deliveries<'a, 'b> {
         self.has_freed |= in_flight.give_up(|packet| ids.contains(&packet.id));
     }
 
-    /// The present partition has a message at this position, so the shared packets for that are its own.
+    /// The present partition has a message at this position, so the packets for it from before a split are
+    /// its own.
     #[inline]
     fn adopt_packets(&mut self, message: Position, turn: &Turn) {
         if !self.has_shared {
@@ -248,7 +250,8 @@ impl<'a, 'b> Deliveries<'a, 'b> {
         });
     }
 
-    /// Whether the client may lack a shared packet whose message was in a gap of the present partition.
+    /// Whether the client may lack a packet from before a split whose message was in a gap of the present
+    /// partition.
     fn may_lack_shared(&self, gap: Gap, turn: &Turn) -> bool {
         let Source { place, partition, .. } = self.source;
         let continued = |position| turn.routes().continued(partition, position);
@@ -334,8 +337,8 @@ impl<'a, 'b> Deliveries<'a, 'b> {
         let Connection { session, ownership, terms: Terms { in_flight_max, .. }, .. } = &mut *self.connection;
         let subscription = &mut session.subscriptions[index];
         let number = subscription.number;
-        // A subscription that owes its retained messages restarts once nothing of it is in flight, which a
-        // steady stream would prevent.
+        // A subscription that has to get its retained messages again restarts once nothing of it is in
+        // flight, which a steady stream would prevent.
         let is_draining = subscription.owes_retained && subscription.is_tracked;
         let is_full = session.in_flight.len() >= usize::from(*in_flight_max)
             || (is_draining

@@ -102,7 +102,8 @@ impl Mqtt<'_> {
                 }
             }
         };
-        // An acknowledgement may have ended the wait of a subscription that owes its retained messages.
+        // An acknowledgement may have ended the wait of a subscription that has to get its retained messages
+        // again.
         self.replay_retained(id, now);
         self.broker.touch(id);
         Received { used, needed }
@@ -185,7 +186,7 @@ impl Mqtt<'_> {
         let ownership = &mut connection.ownership;
         if ack.kind == AckKind::PubRel {
             // The client may use the packet id again after PUBCOMP, so that waits until the id is gone from
-            // the record.
+            // the owned value.
             let version =
                 if session.has_received(ack.id) { ownership.require_save() } else { ownership.required() };
             session.received.iter_mut().for_each(|received| received.release(ack.id));
@@ -215,7 +216,7 @@ impl Mqtt<'_> {
     /// the packet is handled again after each of them.
     ///
     /// The acknowledgement is sent once the publish has its result. A repeated message at QoS 2 only gets its
-    /// earlier answer again. The *epoch* is a part of the sequence numbers of such messages, see
+    /// earlier answer again. The sequence numbers of such messages contain the `epoch` of `Received`, see
     /// `session/received.rs`.
     fn handle_publish(&mut self, id: ConnectionId, publish: &Publish<'_>, now: Time) -> Result<(), Halted> {
         if is_bridge_state(publish.topic) && publish.properties.number(Property::TopicAlias).is_none() {
@@ -343,10 +344,11 @@ impl Mqtt<'_> {
         if self.client(id).accepts_input() { Ok(()) } else { Err(Halted) }
     }
 
-    /// Begins a new epoch for the messages at QoS 2 if one is due, and waits until the present one is saved.
+    /// Begins a new `epoch` for the messages at QoS 2 if one is due, and waits until the present one is
+    /// saved.
     fn await_epoch(&mut self, id: ConnectionId) -> Result<(), Halted> {
         if self.connection(id).session.received.as_ref().is_some_and(|received| received.needs_epoch()) {
-            // A message in progress has got its number from the present epoch, and must be counted there.
+            // A message in progress has got its number from the present `epoch`, and must be counted there.
             self.wait(id, Wait::Requests)?;
             let Connection { session, ownership, .. } = self.connection(id);
             session.received.iter_mut().for_each(|received| received.begin_epoch(ownership.require_save()));
@@ -384,8 +386,8 @@ impl Mqtt<'_> {
         Ok(())
     }
 
-    /// The mark by which the session recognises its own message to the topic in the buffer, for the option No
-    /// Local.
+    /// The header by which the session recognises its own message to the topic in the buffer, for the option
+    /// No Local.
     fn origin(&mut self, id: ConnectionId) -> Origin {
         let turn = self.broker.turn();
         if turn.config.classes.hides_sender(&self.state.buffers.topic) {
@@ -395,7 +397,7 @@ impl Mqtt<'_> {
         }
     }
 
-    /// The mark of the client's will, if the topic in the buffer is the topic of that will.
+    /// The `VersionMark` of the client's will, if the topic in the buffer is the topic of that will.
     fn birth_mark(&mut self, id: ConnectionId) -> Option<WillMark> {
         let topic = self.state.buffers.topic.as_str();
         let ownership = &self.state[id.slot].ownership;
@@ -412,8 +414,8 @@ impl Mqtt<'_> {
     }
 
     /// The producer and the number of a message at QoS 2 in a persistent session. A message that is stored,
-    /// but not yet in the record of the session, is repeated on the next connection. It then gets the same
-    /// number as before, so its partition recognises it.
+    /// but not yet in the owned value of the session, is repeated on the next connection. It then gets the
+    /// same number as before, so its partition recognises it.
     fn qos_2_producer_and_number(
         &mut self,
         id: ConnectionId,

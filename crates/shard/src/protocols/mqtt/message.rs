@@ -35,7 +35,7 @@ const USER_PREFIX: &str = "$user-";
 /// User properties that keep their names. Each is compared with the earlier ones.
 const NAMED_MAX: usize = 32;
 
-/// The mark by which a session recognises its own messages.
+/// The header value by which a session recognises its own messages.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Origin {
     Public(ClientId),

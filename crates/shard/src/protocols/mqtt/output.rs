@@ -54,7 +54,7 @@ impl<'a> Encode<'a> for Mqtt<'a> {
         let stop = self.state.merge.deliver(&mut from, &mut deliveries);
         deliveries.give_up_shared(&mut from, stop == Stop::Exhausted);
         from.count(Stat::WindowFull, deliveries.has_refused().into());
-        // Without this mark, the connection would want to send in every turn until its acknowledgement or
+        // Without `blocked_to`, the connection would want to send in every turn until its acknowledgement or
         // save comes. A packet that was given up may have made space, so that calls for another attempt.
         let is_blocked = stop == Stop::Blocked && !deliveries.has_freed();
         connection.blocked_to = from.client().last_pending().filter(|_| is_blocked);

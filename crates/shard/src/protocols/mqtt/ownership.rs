@@ -1,4 +1,5 @@
-//! [`Ownership`]: what a connection knows about the record of its session, and when it saves its state there.
+//! [`Ownership`]: what a connection knows about the owned value of its session, and when it saves its state
+//! there.
 
 use super::client_ids::TRANSIENT_BYTES;
 use super::connection::Producer;
@@ -22,11 +23,11 @@ pub const SESSION_SAVE_DELAY: Duration = Duration::from_secs(5);
 /// The version to wait for if no save is needed. Real saves are numbered from 1.
 pub(super) const NO_SAVE: u32 = 0;
 
-/// Each save has a version, by which a packet names the save it needs. A save is *required* if a packet waits
-/// for it, and is otherwise delayed by [`SESSION_SAVE_DELAY`].
+/// Each save has a version, by which a packet names the save it needs. Unless a packet requires it, a save is
+/// delayed by [`SESSION_SAVE_DELAY`].
 #[derive(Debug, Default)]
 pub(super) struct Ownership {
-    /// `None` for a session without a record, in which nothing waits for a save.
+    /// `None` for a session without an owned value, in which nothing waits for a save.
     owned: Option<Box<Owned>>,
 }
 
@@ -51,7 +52,7 @@ struct Owned {
     resumes: u64,
     /// For how many seconds the session outlives the connection.
     expiry_s: u32,
-    /// The memory of the will and of the name in the record.
+    /// The memory of the will and of the name in the owned value.
     heap_bytes: usize,
     /// The [`topic_hash`] of the will, which saves most publishes from looking the will up.
     will_topic: Option<u16>,
@@ -59,7 +60,7 @@ struct Owned {
     keeps_will: bool,
     /// The session had an expiry when the client connected. Without this, nothing is saved.
     is_persistent: bool,
-    /// The state of the connection may differ from that in the record.
+    /// The state of the connection may differ from that in the owned value.
     is_used: bool,
     /// Pings before this time may have been sent before the CONNACK.
     confirms_from: Time,
@@ -110,12 +111,12 @@ impl Ownership {
         Self { owned: Some(Box::new(owned)) }
     }
 
-    /// Reads a field, which is false, 0 or `None` for a session without a record.
+    /// Reads a field, which is false, 0 or `None` for a session without an owned value.
     fn read<T: Default>(&self, field: impl FnOnce(&Owned) -> T) -> T {
         self.owned.as_deref().map(field).unwrap_or_default()
     }
 
-    /// Does nothing for a session without a record.
+    /// Does nothing for a session without an owned value.
     fn change<T: Default>(&mut self, change: impl FnOnce(&mut Owned) -> T) -> T {
         self.owned.as_deref_mut().map(change).unwrap_or_default()
     }
@@ -155,7 +156,7 @@ impl Ownership {
         });
     }
 
-    /// The producer of the publishes, if the session has a record.
+    /// The producer of the publishes, if the session has an owned value.
     pub(super) fn producer(&self) -> Option<Producer> {
         let owned = self.owned.as_deref()?;
         Some(Producer::of_session(owned.first_claim, owned.resumes))
@@ -293,8 +294,8 @@ impl Ownership {
     /// Ends all saves. The first time, it returns how the session goes on without the connection. A will is
     /// delayed by at least `will_after`.
     ///
-    /// `state` encodes the session, and is only called if the record needs it. The result is `None` for a
-    /// session without a record, and for each later call.
+    /// `state` encodes the session, and is only called if the owned value needs it. The result is `None` for
+    /// a session without an owned value, and for each later call.
     pub(super) fn end(
         &mut self,
         state: impl FnOnce() -> Vec<u8>,
@@ -305,7 +306,7 @@ impl Ownership {
         let claim = owned.claim.take()?;
         let expiry_s = owned.expiry_s;
         // The final write includes a required save that has not begun. An unused session keeps the state that
-        // its record has.
+        // its owned value has.
         let has_changed = owned.is_used || owned.is_required;
         let state = has_changed.then(|| if expiry_s > 0 { state() } else { Vec::new() });
         Some((claim, Ending { state, expiry_s, will_after: owned.keeps_will.then_some(will_after) }))

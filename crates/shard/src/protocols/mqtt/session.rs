@@ -2,9 +2,9 @@
 //! each partition, and for each packet in flight the position of its message. A session that is resumed finds
 //! these messages in the topic logs again.
 //!
-//! A *source* is a native subscription that delivers the messages of an MQTT subscription. The subscription
-//! with the number `n` has the source `2n` for its filter. If that ends with `/#`, it also has the source
-//! `2n+1` for the parent level, which the native wildcard does not match.
+//! Native subscriptions deliver the messages of an MQTT subscription, and a `source` is the id of one. The
+//! MQTT subscription with the number `n` has the `source` `2n` for its filter. If that ends with `/#`, it
+//! also has `2n+1` for the parent level, which the native wildcard does not match.
 
 mod filter_index;
 mod in_flight;
@@ -64,7 +64,7 @@ pub(super) struct Session {
     pub(super) overlaps: Overlaps,
     #[serde(skip)]
     index: Option<Box<FilterIndex>>,
-    /// Whether one of its subscriptions has ever been tracked.
+    /// Whether one of its subscriptions has ever kept its cursors, see [`Subscription::is_tracked`].
     #[serde(skip)]
     pub(super) has_tracked: bool,
 }
@@ -77,7 +77,7 @@ pub(super) struct Subscription {
     pub(super) options: Options,
     /// The Subscription Identifier of MQTT 5.0, or 0.
     pub(super) identifier: u32,
-    /// Ordered by place. There are none unless the subscription is tracked.
+    /// Ordered by place. There are none unless `is_tracked` is set.
     pub(super) cursors: Box<[Cursor]>,
     /// The client has subscribed to the same filter again, and has to get the retained messages again.
     pub(super) owes_retained: bool,
@@ -199,7 +199,7 @@ impl Cursor {
 }
 
 impl Session {
-    /// The state for the record. It leaves out the subscriptions whose start is not fixed yet.
+    /// The state for the owned value. It leaves out the subscriptions whose start is not fixed yet.
     pub(super) fn encode(&self) -> Vec<u8> {
         let started: Vec<_> =
             self.subscriptions.iter().filter(|subscription| !subscription.is_starting).collect();
@@ -327,7 +327,7 @@ impl Session {
         subscription
     }
 
-    /// Its memory. The weight stands for filters and cursors, and for their copies in the record.
+    /// Its memory. The weight stands for filters and cursors, and for their copies in the owned value.
     pub(super) fn bytes(&self) -> usize {
         self.subscriptions.capacity() * size_of::<Subscription>()
             + 4 * self.weight()

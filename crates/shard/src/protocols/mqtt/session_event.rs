@@ -2,7 +2,7 @@
 
 use multibeam_wire::ErrorCode;
 
-/// The state that an earlier connection has left in the record.
+/// The state that an earlier connection has left in the owned value.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Resumed {
     pub(super) state: Vec<u8>,
@@ -23,16 +23,16 @@ pub(crate) enum SessionEvent {
     },
     /// The new session has replaced one with this state.
     Discarded(Vec<u8>),
-    /// The client id of a transient session may have a record from an earlier connection, which has to be
-    /// claimed.
+    /// The client id of a transient session may have an owned value from an earlier connection, which has to
+    /// be claimed.
     NeedsRecord,
     /// The state with this version is stored.
     Saved(u32),
     /// Another connection wants or has the session.
     TakenOver,
-    /// The record has changed. Another connection has it, or the cluster has closed the session or has lost
-    /// it.
+    /// The owned value has changed. Another connection has it, or the cluster has closed the session or has
+    /// lost it.
     Lost,
-    /// There is no capacity for the record.
+    /// There is no capacity for the owned value.
     Refused(ErrorCode),
 }

@@ -1,7 +1,7 @@
 //! Shared subscriptions. Each is a member of an unordered consumer group, and the group ends with the last
 //! session that has subscribed.
 //!
-//! A session has a *hold* on each of its groups, which is a record beside the progress of the group.
+//! A session has a hold on each of its groups, which is an owned value beside the progress of the group.
 //! SUBSCRIBE takes these steps:
 //!
 //! ```text
@@ -11,11 +11,11 @@
 //! ```
 //!
 //! A member that finds no holds has fixed its start before any present member has got its SUBACK. So a
-//! restart never skips a message that a member is owed. `holds` keeps the holds, and `restarts` reads them
+//! restart never skips a message that a member has to get. `holds` keeps the holds, and `restarts` reads them
 //! and restarts the groups.
 //!
-//! The progress of a group without holds is deleted, see `services/groups/ended.rs`. That can happen until
-//! the own hold is stored, which is why lanes may be missing then.
+//! The progress of a group without holds is deleted, see `crates/broker/src/groups/ended.rs`. That can happen
+//! until the own hold is stored, which is why lanes may be missing then.
 
 mod holds;
 mod restarts;
@@ -79,8 +79,8 @@ impl Mqtt<'_> {
     /// Restarts the groups of the new shared subscriptions, unless they are held. These have started as
     /// ordinary subscriptions.
     ///
-    /// To *restart* a group is to move its progress to where those subscriptions have started. This only
-    /// begins the restarts, and the setup waits for their results. A subscription whose restart is refused is
+    /// A group restarts by moving its progress to where those subscriptions have started. This only begins
+    /// the restarts, and the setup waits for their results. A subscription whose restart is refused is
     /// treated as lost, which may close the connection.
     pub(super) fn restart_groups(&mut self, id: ConnectionId) -> Result<(), Halted> {
         self.connection(id).setup().step = SetupStep::RestartingGroups;
@@ -92,8 +92,8 @@ impl Mqtt<'_> {
             let own_hold = self.session_key(id).hold_id(&subscription.filter);
             for (source, text) in sources {
                 if let Err(code) = self.restart_group(id, source, &group, &text, own_hold) {
-                    // The refusal names the first source, because a refused parent level alone would not end
-                    // the subscription.
+                    // The refusal names the first native subscription, because a refused parent level alone
+                    // would not end the subscription.
                     let [first_source, _] = source_ids(number);
                     self.handle_lost_subscription(id, first_source, code);
                     break;

@@ -1,9 +1,9 @@
-//! [`SessionStore`]: the sessions with a record that this shard owns. `docs/internals/architecture.md`
-//! explains the design.
+//! [`SessionStore`]: the stored sessions that this shard owns. `docs/internals/architecture.md` explains the
+//! design.
 //!
-//! The record of a session is the last value of `$.KEY.session`, where `KEY` is a hash of the subject and the
-//! client id. [`Records`] decides which connection owns it. This module adds the delay of wills, and tells
-//! the connections what has happened.
+//! A session is stored in an owned value, the last value of `$.KEY.session`, where `KEY` is a hash of the
+//! subject and the client id. [`Records`] decides which connection owns it. This module adds the delay of
+//! wills, and tells the connections what has happened.
 
 mod holder;
 mod listed;
@@ -40,11 +40,11 @@ pub(super) const WILL_GRACE: Duration = Duration::from_secs(10);
 /// Memory of a session on its shard, without its will and its state.
 pub(super) const SESSION_BYTES: usize = Records::<StoredSession>::CLAIM_BYTES;
 
-/// Claims that do not own their record yet. Their connections may have gone, so nothing else limits them
-/// while a partition is offline.
+/// Claims that have not got their owned value yet. Their connections may have gone, so nothing else limits
+/// them while a partition is offline.
 const TAKING: Budget = Budget::lasting(16 * 1024);
 
-/// A connected owner is evicted this often before its record is taken, which takes about one second.
+/// A connected owner is evicted this often before its owned value is taken, which takes about one second.
 const PATIENCE: u8 = 8;
 
 /// What a new connection asks for.
@@ -132,11 +132,12 @@ impl SessionStore {
         }
     }
 
-    /// The connection of a session has ended. It gets no further event. `charge` is called if the session
+    /// The connection of a session has ended. It gets no further events. `charge` is called if the session
     /// goes on.
     ///
-    /// The record is released with the final state in `ending`, and the will is published after its delay.
-    /// `charge` makes the user pay for the session until then, see [`SessionStore::poll_ended_charge`].
+    /// The owned value is released with the final state in `ending`, and the will is published after its
+    /// delay. `charge` makes the user pay for the session until then, see
+    /// [`SessionStore::poll_ended_charge`].
     pub(super) fn close(
         &mut self,
         id: ClaimId,
@@ -224,7 +225,7 @@ impl SessionStore {
         });
     }
 
-    /// Translates the event of a claim for its connection, if that has not ended.
+    /// Translates an event of a claim for its connection, if that has not ended.
     fn handle_event(&mut self, id: ClaimId, session_event: records::SessionEvent, turn: &mut Turn) {
         if matches!(session_event, records::SessionEvent::Opened(_)) {
             self.report_discarded(id);
@@ -237,7 +238,7 @@ impl SessionStore {
                 resumed: session.resumed(),
             },
             records::SessionEvent::Saved(version) => SessionEvent::Saved(version),
-            // Another connection asks for the open session, or has won the race for its record.
+            // Another connection asks for the open session, or has won the race for its owned value.
             records::SessionEvent::Wanted | records::SessionEvent::Outrun => SessionEvent::TakenOver,
             records::SessionEvent::Lost => SessionEvent::Lost,
             records::SessionEvent::Refused(code) => SessionEvent::Refused(code),

@@ -4,8 +4,7 @@
 //! subscription is a member of an unordered consumer group. SUBACK is sent once the start is fixed in all
 //! partitions, and is saved if the session is persistent.
 //!
-//! The native subscriptions are called its *sources*. A subscription is *tracked* if the session keeps its
-//! cursors, see [`Subscription::is_tracked`].
+//! The session keeps the cursors of only some subscriptions, see [`Subscription::is_tracked`].
 
 use super::connection::{ChargeChange, Connection, FilterResult, Setup, SetupStep, Wait};
 use super::replies::Content;
@@ -29,7 +28,7 @@ use multibeam_wire::{
 use std::time::Duration;
 use tracing::debug;
 
-/// Interval at which a subscription that is owed its retained messages is checked.
+/// Interval at which a subscription that waits for its retained messages is checked.
 const REPLAY_EACH: Duration = Duration::from_millis(50);
 
 /// Begins with the retained messages, or goes on from the cursors that come with it.
@@ -128,8 +127,8 @@ impl Mqtt<'_> {
     /// makes those due.
     ///
     /// # Errors
-    /// The filter is invalid, or the cursors would not fit into the record. The subscription then keeps its
-    /// options.
+    /// The filter is invalid, or the cursors would not fit into the owned value. The subscription then keeps
+    /// its options.
     fn configure(&mut self, id: ConnectionId, index: usize, mut options: Options) -> Result<Qos, ErrorCode> {
         self.follow_switches(id);
         let sources = self.sources(id, index);
@@ -396,7 +395,7 @@ impl Mqtt<'_> {
     ) {
         let connection = self.connection(id);
         let Some(index) = connection.session.index_of(number_of(source)) else {
-            // The refusal of its other source, or an UNSUBSCRIBE, has removed it already.
+            // The refusal of its other native subscription, or an UNSUBSCRIBE, has removed it already.
             debug!(client = ?id, source = source.0, ?code, "ignoring the end of a removed mqtt subscription");
             return;
         };
@@ -532,8 +531,8 @@ impl Mqtt<'_> {
 
     /// Makes the native subscriptions for a subscription that has started before.
     ///
-    /// A tracked one continues after its cursors, and a shared one joins its group. Any other gets only new
-    /// messages.
+    /// One with `is_tracked` continues after its cursors, and a shared one joins its group. Any other gets
+    /// only new messages.
     pub(super) fn resume(&mut self, id: ConnectionId, index: usize) {
         if self.subscription(id, index).is_tracked {
             return self.resume_from_cursors(id, index);
@@ -556,12 +555,12 @@ impl Mqtt<'_> {
     /// Makes the native subscriptions, so that they continue after the cursors of a subscription.
     fn resume_from_cursors(&mut self, id: ConnectionId, index: usize) {
         let sources = self.sources(id, index);
-        // Only the cursors of the present sources and partitions are put back.
+        // Only the cursors of the present native subscriptions and partitions are put back.
         let stored = std::mem::take(&mut self.subscription(id, index).cursors);
         for (source, text) in sources {
             if !self.client(id).accepts_input() {
                 // The session is saved when the connection ends, and must not lose the cursors of the other
-                // sources.
+                // native subscriptions.
                 self.subscription(id, index).cursors = stored;
                 return;
             }
@@ -600,14 +599,14 @@ impl Mqtt<'_> {
         }
     }
 
-    /// Notes the positions at which partitions have started, for the tracked subscriptions.
+    /// Notes the positions at which partitions have started, for the subscriptions that keep their cursors.
     pub(super) fn track_cursors(&mut self, id: ConnectionId, now: Time) {
-        // `None` adds no subscription to the tracked ones.
+        // `None` adds no subscription to those that keep their cursors.
         self.add_missing_cursors(id, None, now);
     }
 
-    /// Gives the tracked subscriptions, and the one with the index `also`, a cursor in each partition that
-    /// has started.
+    /// Gives the subscriptions with `is_tracked`, and the one with the index `also`, a cursor in each
+    /// partition that has started.
     fn add_missing_cursors(&mut self, id: ConnectionId, also: Option<usize>, now: Time) {
         self.follow_switches(id);
         let session = &mut self.state.connections[id.slot].session;
@@ -640,7 +639,7 @@ impl Mqtt<'_> {
 
     /// Sends the retained messages again to the subscriptions that the client has repeated (MQTT-3.8.4-4).
     /// Each of them starts anew with a replay up to its cursors, so that it loses none of the messages after
-    /// them. A tracked one first waits for its acknowledgements.
+    /// them. One with `is_tracked` first waits for its acknowledgements.
     pub(super) fn replay_retained(&mut self, id: ConnectionId, now: Time) {
         let connection = self.connection(id);
         // Nothing is delivered during a setup, and its end is followed by another call.
@@ -680,7 +679,7 @@ impl Mqtt<'_> {
     /// Subscribes anew, so that a subscription gets the retained messages up to its cursors, and then all
     /// messages after them.
     fn restart_with_retained(&mut self, id: ConnectionId, index: usize, now: Time) {
-        // A subscription that is not tracked gets cursors only for the time of this restart.
+        // A subscription without `is_tracked` gets cursors only for the time of this restart.
         self.add_missing_cursors(id, Some(index), now);
         // Those may still be in the parents, because the broker takes some turns to migrate all clients.
         let classes = &self.broker.turn().config.classes;

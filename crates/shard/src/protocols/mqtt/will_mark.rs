@@ -1,7 +1,7 @@
 //! [`WillMark`]: cancels a delayed will if its client is back under another client id.
 //!
 //! The node delays a will if it expects the client back. A client with a random id returns as another
-//! session, and publishes a *birth message* such as "online" to the topic of its will. The old "offline" must
+//! session, and publishes a birth message such as "online" to the topic of its will. The old "offline" must
 //! not follow that. So birth messages and delayed wills each carry a [`VersionMark`] that names the will and
 //! its connection, and the leader of the topic refuses a will that a birth message has superseded.
 //!
@@ -18,7 +18,7 @@ pub(super) const BIRTH_HEADER: &str = SUPERSEDING_HEADER;
 /// The header of a will that the node has delayed.
 pub(super) const DELAYED_WILL_HEADER: &str = SUPERSEDABLE_HEADER;
 
-/// Identifies the will of one connection. It is stored in the record of the session.
+/// Identifies the will of one connection. It is stored in the owned value of the session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) struct WillMark {
     /// A hash of the payload of the will. It distinguishes the clients that share a topic for their wills.
@@ -32,7 +32,8 @@ impl WillMark {
         Self { payload_hash: digest(&[payload]) as u32, connected_ms }
     }
 
-    /// Appends the mark as one of the two headers to encoded headers, unless they would become too long.
+    /// Appends the [`VersionMark`] as one of the two headers to encoded headers, unless they would become too
+    /// long.
     pub(super) fn append(self, name: &str, headers: &mut Vec<u8>) {
         VersionMark { key: self.payload_hash, time_ms: self.connected_ms }.append(name, headers);
     }

@@ -1,5 +1,5 @@
-//! Output: *stages* frames, which means to encode them without counting them as sent, and applies their
-//! effects once the socket has accepted them.
+//! Output: stages frames, that is, encodes them without counting them as sent, and applies their effects once
+//! the socket has accepted them.
 //!
 //! ```text
 //!   encoded frames: answers, acknowledgement, gaps … │ range of frames in a topic log, not copied
@@ -13,9 +13,8 @@
 //! frame that carries the latest acknowledgement. If a session has fixed headers, or another channel for the
 //! topic log, its deliveries are encoded one by one.
 //!
-//! The *credit* of a message is the number of bytes that it uses of the client's window until it is
-//! acknowledged. A cursor is *pending* while it is in its client's queue of cursors that may have something
-//! to deliver.
+//! A message uses bytes of the client's window, its `credit`, until it is acknowledged. Each client has a
+//! queue of the pending cursors, which may have something to deliver.
 //!
 //! Stored frames are copied into the send buffer instead of being sent from their log if they are short, come
 //! from a page, go together with frames of other topics, or need another header.
@@ -65,7 +64,7 @@ enum Stop {
 /// The client is too slow for a topic whose class says to disconnect it.
 struct TooSlow;
 
-/// A session whose output is being staged or committed.
+/// A session whose output is being staged or marked as sent.
 struct Sender<'a> {
     session: &'a mut Session,
     buffers: &'a mut Buffers,
@@ -201,7 +200,7 @@ impl Sender<'_> {
                 }
             }
         }
-        // Without output, no commit follows that would set this.
+        // Without output, no `commit` follows that would set this.
         if output.is_empty() {
             self.out.set_blocked(self.session.is_blocked_after_send);
         }
@@ -220,7 +219,7 @@ impl Sender<'_> {
     }
 
     /// Stages the gaps and messages of one cursor, until it has no more or a limit is reached. It works on a
-    /// copy of the cursor, so the cursor itself only moves with the commit.
+    /// copy of the cursor, so the cursor itself only moves when the frames are marked as sent.
     fn stage_subscription(
         &mut self,
         sub: SubIndex,
@@ -309,14 +308,14 @@ impl Sender<'_> {
         let first = ahead.next_index;
         let now = self.out.now();
         let window = self.out.client().window_bytes();
-        // The flag *skipped* makes the first frame differ from the stored one, so that frame is staged alone.
+        // The flag `skipped` makes the first frame differ from the stored one, so that frame is staged alone.
         // So is each frame while the group of a member may have got the next one already.
         let is_alone = is_conflated || ahead.may_skip();
         let space = if is_alone { 0 } else { output.bytes_max.saturating_sub(output.bytes()) };
         let mut count = 0;
         let mut bytes = 0;
-        // The credit of each message, as long as all have the same one. That lets the commit charge them in
-        // one step.
+        // The credit of each message, as long as all have the same one. That lets `commit` charge them in one
+        // step.
         let mut credit_each = None;
         let mut in_flight = output.in_flight;
         // Adds a frame if it fits into the window, and returns whether there is space for another one. The

@@ -122,7 +122,7 @@ impl ConnectionState for Session {
     #[inline]
     fn deadline(&self, client: ClientView<'_>) -> Option<Time> {
         let silent = self.silent_at(client.config());
-        // An owed heartbeat waits for the socket. Its time has passed, and would make the timer fire again
+        // An overdue heartbeat waits for the socket. Its time has passed, and would make the timer fire again
         // and again.
         let heartbeat = if self.is_heartbeat_owed { silent } else { silent.min(self.heartbeat_at) };
         Time::earliest(client.ack_deadline(), Some(heartbeat))

@@ -59,7 +59,7 @@ impl<'a> Encode<'a> for Sse<'a> {
         self.response(id, out).write_end(code);
     }
 
-    /// Writes an owed heartbeat if there was nothing else, and makes a chunk of the events.
+    /// Writes an overdue heartbeat if there was nothing else, and makes a chunk of the events.
     fn end_output(&mut self, id: ConnectionId, out: &mut Writer<'_>) {
         if out.is_empty() && !out.is_within_body() && self.broker.client(id).phase() == Phase::Open {
             let is_leaving = out.is_leaving;
@@ -96,7 +96,7 @@ impl Sse<'_> {
 }
 
 impl Response<'_> {
-    /// A stream that `is_leaving` may end before its next heartbeat, so it gets an owed id at once.
+    /// A stream that `is_leaving` may end before its next heartbeat, so it gets a pending id at once.
     fn write_heartbeat(&mut self, is_leaving: bool) {
         // Some libraries report each blank line as an event, so one follows only data. The cursor has moved
         // without an event. A new id saves the client from reading that range again when it resumes.
@@ -146,8 +146,8 @@ impl Response<'_> {
         Ok(())
     }
 
-    /// Writes the head of the response, and the time after which the client is to reconnect. Unless the node
-    /// has planned that time, it is random, so that clients do not return together.
+    /// Writes the response header, and the time after which the client is to reconnect. Unless the node has
+    /// planned that time, it is random, so that clients do not return together.
     fn write_head(&mut self, retry_ms: Option<u32>) {
         let origin = self.stream.rare.as_mut().and_then(|rare| rare.origin.take());
         write_stream_head(origin.as_deref(), self.stream.is_chunked, self.out);

@@ -38,7 +38,7 @@ pub(super) struct Parameters {
 }
 
 impl<'a> Head<'a> {
-    /// Parses a complete request head. The token comes from the header `Authorization`, or else from the
+    /// Parses a complete request header. The token comes from the header `Authorization`, or else from the
     /// cookie if `takes_cookie` allows that.
     pub(super) fn parse(bytes: &'a [u8], takes_cookie: bool) -> Result<Self, StreamError> {
         let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];

@@ -1,4 +1,4 @@
-//! The head of a response, and the problem that ends it.
+//! The header of a response, and the problem that ends it.
 //!
 //! `EventSource` gives up after any status but 200. So only a problem that a retry would meet again gets a
 //! status. A temporary one gets a stream whose only event is `end`.
@@ -93,7 +93,7 @@ pub(super) fn write_preflight(origin: Option<&str>, headers: &str, out: &mut Vec
     out.extend_from_slice(b"Access-Control-Max-Age: 3600\r\n\r\n");
 }
 
-/// Writes the head of a response with events.
+/// Writes the header of a response with events.
 pub(super) fn write_stream_head(origin: Option<&str>, is_chunked: bool, out: &mut Vec<u8>) {
     write_start("200 OK", origin, out);
     if is_chunked {

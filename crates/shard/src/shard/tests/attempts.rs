@@ -7,7 +7,7 @@ use multibeam_wire::{Outcome, ProducerId};
 const A: u64 = 1;
 const B: u64 = 2;
 
-/// A record in which the first of these nodes leads, and all of them are required.
+/// A partition state in which the first of these nodes leads, and all of them are required.
 fn record(epoch: u64, generation: u64, in_sync: &[u64]) -> PartitionInfo {
     PartitionInfo { min_in_sync: in_sync.len(), ..partition_info(epoch, generation, in_sync, in_sync) }
 }

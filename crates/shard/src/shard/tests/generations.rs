@@ -78,7 +78,7 @@ fn outdated_logs_report_what_a_snapshot_has_left_out() {
     assert_eq!(nodes.positions(1, FILTER), [(2, 7)]);
 }
 
-/// Node 1 begins a generation with its log, which the record says is committed up to `kept`.
+/// Node 1 begins a generation with its log, which the partition state says is committed up to `kept`.
 fn relabel(nodes: &mut Nodes, generation: u64, kept: Position) {
     let ancestors = Ancestors::default().continued(kept.generation, kept);
     let info =

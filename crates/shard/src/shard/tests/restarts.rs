@@ -146,7 +146,7 @@ fn best_copy_begins_its_generation_only_once_its_messages_are_synced() {
     let commit = ReplicaMessage::Entries { commit: Offset(2), entries: Vec::new() };
     let mut commands = Vec::from([open, commit].map(|it| from_peer(2, partition, &PeerMessage::Replica(it))));
 
-    // The record comes in the same turn, before the messages are applied.
+    // The partition state comes in the same turn, before the messages are applied.
     let ancestors = Ancestors::default().continued(generation, Position::new(1, 1));
     let renewed = PartitionInfo { keeps_log: true, ancestors, ..partition_info(3, 3, &[1], &[1]) };
     let classes = Arc::clone(&nodes.shard(1).turn.config.classes);
@@ -165,8 +165,9 @@ fn best_copy_begins_its_generation_only_once_its_messages_are_synced() {
 }
 
 /// Starts the replica that was chosen as the best copy. It has committed up to `commit`, and its tail from
-/// the leader of `tail_epoch` ends at 4. The record says that the log is committed up to 3. Returns the
-/// offsets of the messages that the store keeps of that tail, and the commit offset in the new generation.
+/// the leader of `tail_epoch` ends at 4. The partition state says that the log is committed up to 3. Returns
+/// the offsets of the messages that the store keeps of that tail, and the commit offset in the new
+/// generation.
 fn restart_best_copy(commit: u64, tail_epoch: u64, kept_tail_epoch: Option<u64>) -> (Vec<u64>, u64) {
     let mut nodes = Nodes::new(1);
     let (partition, generation) = (nodes.partition, Generation(1));

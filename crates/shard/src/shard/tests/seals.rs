@@ -15,7 +15,7 @@ fn with_class(pattern: &str) -> Vec<Class> {
     std::iter::once(added).chain(classes().configured().iter().cloned()).collect()
 }
 
-/// Gives all nodes these classes and records. Returns the routes of the last node.
+/// Gives all nodes these classes and partition states. Returns the routes of the last node.
 fn set_routes(
     nodes: &mut Nodes,
     epoch: u64,

@@ -65,7 +65,7 @@ impl Node {
         self.send_routes();
     }
 
-    /// Each change gives all records a new partition_epoch.
+    /// Each change gives all partition states a new partition_epoch.
     fn send_routes(&mut self) {
         self.epoch += 1;
         let is_switch_near = self.stages.values().all(|stage| *stage != SplitStage::Copying);

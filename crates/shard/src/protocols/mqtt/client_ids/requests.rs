@@ -1,6 +1,6 @@
 //! [`Requests`]: decides which transient session reserves or releases its client id next.
 //!
-//! Users are served round-robin. Clients wait for their first request, so reminders and releases have queues
+//! Users are served round-robin. Clients wait for their first request, so renewals and releases have queues
 //! and limits of their own. A partition that is offline refuses requests at once. So it can delay those for
 //! other partitions only until its failure is noticed.
 
@@ -22,7 +22,7 @@ const RELEASE: usize = 2;
 /// Releases outlive their connections. With this many of them queued, new sessions have to wait.
 const RELEASES_MAX: usize = 64 * 1024;
 
-/// The pause of reminders, or of releases, after one of them has failed.
+/// The pause of renewals, or of releases, after one of them has failed.
 const RETRY: Duration = Duration::from_millis(100);
 
 #[derive(Clone, Copy, Debug)]

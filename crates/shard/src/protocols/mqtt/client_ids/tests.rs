@@ -33,7 +33,7 @@ struct Model {
     leader_epoch: u64,
     reservations: Reservations,
     has_record: bool,
-    /// A connection has gone on to claim a record, which the model does not follow.
+    /// A connection has gone on to claim an owned value, which the model does not follow.
     has_fallen_back: bool,
     now: Time,
     connections: u32,

@@ -149,8 +149,8 @@ impl InFlight {
     /// Skips the ids that the former connection may have used after its last save.
     pub(super) const fn skip_unsaved_ids(&mut self) {
         self.last_id = self.last_id.wrapping_add(UNSAVED_IDS_MAX);
-        // The record does not have this jump yet. Without a save, a further successor would use the same ids
-        // as this connection.
+        // The owned value does not have this jump yet. Without a save, a further successor would use the same
+        // ids as this connection.
         self.unsaved_ids = UNSAVED_IDS_MAX;
     }
 
@@ -267,13 +267,13 @@ impl InFlight {
         self.packets.iter_mut().for_each(|packet| packet.is_shared = is_split(packet));
     }
 
-    /// The shared packets that wait for an heir to find their messages.
+    /// The packets from before a split that wait for an [`Heir`] to find their messages.
     pub(in super::super) fn shared(&self) -> impl Iterator<Item = &Packet> {
         self.packets.iter().filter(|packet| packet.is_shared && packet.is_unsent())
     }
 
-    /// A partition has the `message` of the shared packets for which `matches` holds, so they belong to it
-    /// from this version of the classes on. Overlapping subscriptions may have one each.
+    /// A partition has the `message` of the packets from before a split for which `matches` holds, so they
+    /// belong to it from this version of the classes on. Overlapping subscriptions may have one each.
     pub(in super::super) fn adopt(
         &mut self,
         partition: u32,

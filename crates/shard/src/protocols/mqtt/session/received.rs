@@ -1,10 +1,10 @@
 //! [`Received`]: the messages that a client has published at QoS 2.
 //!
-//! A message that is stored, but not yet in the record of its session, is repeated on the next connection. It
-//! must then get the same sequence number as before, and another one than any earlier message with the same
-//! packet id. So the session counts how often each id was used. Counts for all ids would not fit into the
-//! record, so they begin again with each *epoch*. An epoch begins only while no message is in progress, and
-//! is saved before its first message.
+//! A message that is stored, but not yet in the owned value of its session, is repeated on the next
+//! connection. It must then get the same sequence number as before, and another one than any earlier message
+//! with the same packet id. So the session counts how often each id was used. Counts for all ids would not
+//! fit into the owned value, so they begin again with each `epoch`. A new one begins only while no message is
+//! in progress, and is saved before its first message.
 
 use multibeam_wire::mqtt::{Ack, reason};
 use serde::{Deserialize, Serialize};
@@ -13,22 +13,22 @@ use std::collections::BTreeMap;
 /// Refused messages that a session remembers.
 const REFUSED_MAX: usize = 64;
 
-/// An epoch ends after a connection has added this many packet ids to it. By then, the client has repeated
+/// An `epoch` ends after a connection has added this many packet ids to it. By then, the client has repeated
 /// those of earlier connections.
 const IDS_PER_EPOCH: usize = 256;
 
-/// An epoch ends at this many packet ids, however short the connections are.
+/// An `epoch` ends at this many packet ids, however short the connections are.
 const IDS_MAX: usize = 4 * IDS_PER_EPOCH;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Received {
     epoch: u32,
-    /// For each packet id of this epoch, how many messages have their result.
+    /// For each packet id of this `epoch`, how many messages have their result.
     counts: BTreeMap<u16, u32>,
-    /// The packet ids that this connection has added to the epoch.
+    /// The packet ids that this connection has added to the `epoch`.
     #[serde(skip)]
     new_ids: usize,
-    /// The save that has the present epoch.
+    /// The save that has the present `epoch`.
     #[serde(skip)]
     pub(in super::super) epoch_version: u32,
     /// A bit set of the packet ids that the client has not released. The key is the id divided by 64.
@@ -57,7 +57,7 @@ impl Received {
         self.new_ids >= IDS_PER_EPOCH || self.counts.len() >= IDS_MAX
     }
 
-    /// No message may be in progress. `version` is the save that will have the new epoch.
+    /// No message may be in progress. `version` is the save that will have the new `epoch`.
     pub(in super::super) fn begin_epoch(&mut self, version: u32) {
         self.epoch = self.epoch.wrapping_add(1);
         self.counts.clear();
@@ -83,7 +83,7 @@ impl Received {
         if ack.reason == reason::SUCCESS {
             *self.unreleased.entry(ack.id / 64).or_default() |= 1 << (ack.id % 64);
         } else {
-            // The oldest refusal makes way, so that the record stays bounded.
+            // The oldest refusal makes way, so that the owned value stays bounded.
             self.refused.drain(..self.refused.len().saturating_sub(REFUSED_MAX - 1));
             self.refused.push((ack.id, fingerprint, ack.reason));
         }

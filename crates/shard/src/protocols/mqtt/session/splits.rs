@@ -1,9 +1,9 @@
 //! How a session follows a split of its partitions. A stored session needs no work until its client returns.
 //!
 //! Each child inherits the cursor of its parent (G6). A packet in flight has no topic, so the session can't
-//! tell which child has its message. The packet is therefore *shared*: each partition that may have its
-//! message is an *heir*, and resumes before it. Only one heir has a message at that position (G2), and adopts
-//! the packet when it comes there. The packet is given up once all heirs have passed it.
+//! tell which child has its message. So `is_shared` is set for the packet, and each partition that may have
+//! its message (an [`Heir`]) resumes before it. Only one of them has a message at that position (G2), and
+//! adopts the packet when it comes there. The packet is given up once all of them have passed it.
 
 use super::{Cursor, Packet, Place, Session, Subscription};
 use multibeam_broker::subscription::partitions_of;
@@ -12,7 +12,7 @@ use multibeam_model::limits::weight_of;
 use multibeam_wire::Position;
 use smallvec::SmallVec;
 
-/// A partition that may have the messages of shared packets.
+/// A partition that may have the messages of packets from before a split.
 pub(in super::super) struct Heir {
     /// See [`ClassSet::sources_of`].
     sources: SmallVec<(PartitionId, u32), 2>,

@@ -1,4 +1,4 @@
-//! [`Holds`]: the records that tell which sessions have a shared subscription.
+//! [`Holds`]: the owned values that tell which sessions have a shared subscription.
 //!
 //! A connection owns the holds of its session. When it ends, they expire with the session. If its node leaves
 //! the cluster, another node closes them.
@@ -29,8 +29,8 @@ use tracing::debug;
 pub(in crate::protocols::mqtt) const HOLD_BYTES: usize =
     Records::<ClaimedHold>::CLAIM_BYTES + 2 * size_of::<(Member, Wanted)>() + TOPIC_BYTES_MAX;
 
-/// Claims that do not own their record yet. Their connections may have gone, so nothing else limits them
-/// while a partition is offline.
+/// Claims that have not got their owned value yet. Their connections may have gone, so nothing else limits
+/// them while a partition is offline.
 const TAKING: Budget = Budget::lasting(16 * 1024);
 
 /// The pause before a hold that was lost is claimed again.
@@ -42,7 +42,7 @@ const PATIENCE: u8 = 0;
 /// A native subscription of a connection.
 type Member = (ClientSlot, SubscriptionId);
 
-/// The content of the record.
+/// The content of the owned value.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Hold {
     /// A hash of the key of the session and of the filter.
@@ -123,8 +123,8 @@ impl Holds {
 
     /// Stores a hold, and keeps it until it is released. The connection gets one result.
     ///
-    /// `source` is the native subscription that the hold is for, and `payer` is the user for whom its record
-    /// is stored. The result comes from [`Holds::poll_result`].
+    /// `source` is the native subscription that the hold is for, and `payer` is the user for whom its owned
+    /// value is stored. The result comes from [`Holds::poll_result`].
     pub(super) fn take(
         &mut self,
         connection: ConnectionId,
@@ -170,8 +170,8 @@ impl Holds {
         }
     }
 
-    /// Begins to claim the record of a hold, if the member still needs that. After a pause, the hold may have
-    /// been released, or its member may have been replaced by one that has a claim.
+    /// Begins to claim the owned value of a hold, if the member still needs that. After a pause, the hold may
+    /// have been released, or its member may have been replaced by one that has a claim.
     fn claim(&mut self, member: Member, turn: &mut Turn) {
         if let Some(wanted) = self.wanted.get_mut(&member).filter(|wanted| wanted.claim.is_none()) {
             wanted.claim = Some(self.records.claim(|_| wanted.holder.clone(), wanted.payer, PATIENCE, turn));
@@ -202,8 +202,8 @@ impl Holds {
                 }
                 return;
             }
-            // A claim that has lost its record ends with `Done`, which is handled above. An adopted one
-            // closes the record by itself, and the rest does not concern holds.
+            // A claim that has lost its owned value ends with `Done`, which is handled above. An adopted one
+            // closes the owned value by itself, and the rest does not concern holds.
             ClaimEvent::Adopted
             | ClaimEvent::Taken
             | ClaimEvent::Saved(_)

@@ -1,7 +1,7 @@
-//! [`StoredSession`]: what a claim on the record of a session does with it.
+//! [`StoredSession`]: what a claim on the owned value of a session does with it.
 //!
-//! A will is a due message of the record. All its copies have the same producer, so it is stored once, and
-//! never after a message of the next connection.
+//! A will is a due message of the owned value. All its copies have the same producer, so it is stored once,
+//! and never after a message of the next connection.
 
 use super::record::{SessionKey, SessionRecord, Will};
 use super::{Ending, Request, WILL_GRACE};
@@ -29,7 +29,7 @@ pub(super) struct StoredSession {
     is_clean: bool,
     /// Set if the session existed: whether its state was exact.
     resumed: Option<bool>,
-    /// What the record should contain.
+    /// What the owned value should contain.
     record: SessionRecord,
     /// The stored state while that is older than the one in `record`.
     stored_state: Option<Vec<u8>>,
@@ -71,12 +71,12 @@ impl StoredSession {
 
     /// The connection has ended.
     ///
-    /// This sets the final content of the record. The will is discarded, or is delayed by its own delay or by
-    /// `will_after`, whichever is longer.
+    /// This sets the final content of the owned value. The will is discarded, or is delayed by its own delay
+    /// or by `will_after`, whichever is longer.
     pub(super) fn close(&mut self, ending: Ending, now: Time) {
         let Ending { state, expiry_s, will_after } = ending;
-        // Without a final state the record keeps the one that was resumed, which is no more exact than it was
-        // then.
+        // Without a final state the owned value keeps the one that was resumed, which is no more exact than
+        // it was then.
         self.record.is_exact = state.is_some() || self.resumed != Some(false);
         if let Some(state) = state {
             self.set_state(state);
@@ -126,23 +126,23 @@ impl Holder for StoredSession {
         &self.record
     }
 
-    /// A record without an owner expires by itself.
+    /// A value without an owner expires by itself.
     fn ttl(&self, record: &Record<SessionRecord>, turn: &Turn) -> Option<Duration> {
         let ends_at = self.closed_at + Duration::from_secs(record.content.expiry_s.into());
         record.owner.is_none().then(|| ends_at.since(turn.now))
     }
 
-    /// Resumes the session in the record that this claim has `found`, or discards it, and decides whether its
-    /// will has to be published. `is_in_use` means that its connection has not ended. It may be called again
-    /// with a newer record.
+    /// Resumes the session in the owned value that this claim has `found`, or discards it, and decides
+    /// whether its will has to be published. `is_in_use` means that its connection has not ended. It may be
+    /// called again with a newer owned value.
     fn inherit(&mut self, found: SessionRecord, is_in_use: bool) {
         // The will is cancelled if the client returns within its delay, or after its node has failed or
         // disconnected it. A clean connect ends the former session, and with it the delay. A will without a
         // delay is due if this claim breaks a connection that is still in use.
         let is_due = |will: &Will| if will.delay_s > 0 { self.is_clean } else { is_in_use };
         self.record.due = found.due.or(found.will.filter(|will| is_due(will)));
-        // A record without a state comes from a client that may have missed its CONNACK, and so may not know
-        // that an older one is lost.
+        // An owned value without a state comes from a client that may have missed its CONNACK, and so may not
+        // know that an older one is lost.
         let is_resumed = !self.is_clean && found.expiry_s > 0 && !found.state.is_empty();
         self.resumed = is_resumed.then_some(found.is_exact);
         if is_resumed {
@@ -158,8 +158,8 @@ impl Holder for StoredSession {
         }
     }
 
-    /// The session with which this shard closes a record whose node has left the cluster. `None` if the topic
-    /// has no valid key.
+    /// The session with which this shard closes an owned value whose node has left the cluster. `None` if the
+    /// topic has no valid key.
     fn adopt(topic: &str, mut record: SessionRecord, now: Time) -> Option<Self> {
         // The node has failed, and not the client, which may be connected elsewhere under another id by now.
         if let Some(will) = &mut record.will {
@@ -197,10 +197,10 @@ impl Holder for StoredSession {
     }
 
     /// Makes the will of a closed session due once its delay is over. Returns whether it has done so, so that
-    /// the record has to be written before the will is published.
+    /// the owned value has to be written before the will is published.
     fn mark_due_message(&mut self) -> bool {
-        // The record lists one due message at a time, and a will that is inherited from a former connection
-        // comes first.
+        // The owned value lists one due message at a time, and a will that is inherited from a former
+        // connection comes first.
         let is_due = self.will_at.is_none() && self.record.due.is_none() && self.record.will.is_some();
         if is_due {
             self.record.due = self.record.will.take();

@@ -16,10 +16,9 @@ use multibeam_model::log_name::TopicLogName;
 use multibeam_model::routes::Routes;
 use multibeam_wire::Position;
 
-/// Describes a last value, if it is the record of a persistent session and `is_wanted` accepts its name and
-/// its id.
+/// Describes a last value, if it stores a persistent session and `is_wanted` accepts its name and its id.
 ///
-/// The id is the key of the session in hexadecimal digits, as it is in the topic of the record.
+/// The id is the key of the session in hexadecimal digits, as it is in the topic of the owned value.
 pub(crate) fn list_session(
     value: &Value,
     values: &Values,
@@ -59,7 +58,7 @@ pub(crate) fn list_session(
     })
 }
 
-/// The positions up to which a session has acknowledged everything, if the last value is the record of one.
+/// The positions up to which a session has acknowledged everything, if the last value stores one.
 pub(crate) fn session_cursors(value: &Entry, classes: &ClassSet) -> Vec<StoredPosition> {
     let body = value.topic.ends_with(SESSION_SUFFIX).then_some(&value.body);
     let Some(record) = body.and_then(|body| Record::<SessionRecord>::decode(body)) else { return Vec::new() };

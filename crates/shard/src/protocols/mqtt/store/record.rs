@@ -28,7 +28,7 @@ pub(super) struct SessionRecord {
     /// For how many seconds the session outlives its connection.
     pub(super) expiry_s: u32,
     pub(super) will: Option<Box<Will>>,
-    /// A will that has to be published before the record is used for anything else.
+    /// A will that has to be published before the owned value is used for anything else.
     pub(super) due: Option<Box<Will>>,
     /// Subscriptions and packets in flight, in an encoding that only the protocol knows.
     #[serde(with = "serde_bytes")]
@@ -44,7 +44,8 @@ pub(crate) struct Will {
     pub(crate) delay_s: u32,
     /// What the client's token allows, if it has one.
     pub(crate) right: Option<DeferredRight>,
-    /// `None` if the class of its topic hides senders, because the mark would link the messages of a client.
+    /// `None` if the class of its topic hides senders, because the `VersionMark` would link the messages of a
+    /// client.
     pub(crate) mark: Option<WillMark>,
     /// Whether the node has failed or has sent the client away. A birth message of a later connection then
     /// cancels the will.
@@ -73,13 +74,13 @@ impl SessionKey {
         digest(&[&self.0, filter.as_bytes()])
     }
 
-    /// The key of the record in a topic.
+    /// The key of the owned value in a topic.
     pub(super) fn of_topic(topic: &str) -> Option<Self> {
         let digits = topic.split('.').nth(1)?;
         u128::from_str_radix(digits, 16).ok().map(|key| Self(key.to_be_bytes()))
     }
 
-    /// The topic whose last value is the record.
+    /// The topic whose last value stores the session.
     pub(crate) fn topic(self) -> SmolStr {
         format_smolstr!("$.{:032x}{SESSION_SUFFIX}", u128::from_be_bytes(self.0))
     }
@@ -107,8 +108,8 @@ impl Will {
             )
     }
 
-    /// The message to publish, with the mark if the client is expected back. That header is not part of the
-    /// record, because a record that grows is refused when its budget is full.
+    /// The message to publish, with the `VersionMark` if the client is expected back. That header is not part
+    /// of the owned value, because an owned value that grows is refused when its budget is full.
     pub(super) fn to_message(&self) -> Message {
         let mut message = self.message.clone();
         if let Some(mark) = self.mark.filter(|_| self.is_client_expected) {

@@ -1,4 +1,4 @@
-//! Sessions in the model of a record: two connections with wills use the same client id.
+//! Sessions in the model of an owned value: two connections with wills use the same client id.
 
 use super::holder::StoredSession;
 use super::{Ending, Request, SessionKey, WILL_GRACE, Will};

@@ -26,7 +26,7 @@ fn millis(millis: impl TryInto<u32>) -> u32 {
 }
 
 impl Sender<'_> {
-    /// Stages the receipts and the queued answers, in order. They stay queued until the commit.
+    /// Stages the receipts and the queued answers, in order. They stay queued until they are marked as sent.
     pub(super) fn stage_answers(&mut self, output: &mut OutputBuilder<'_>) {
         self.stage_receipts(output);
         let client = self.out.client();

@@ -1,4 +1,4 @@
-//! Commit: applies the effects of the staged frames that the socket has accepted.
+//! Marks the staged frames that the socket has accepted as sent, and applies their effects.
 //!
 //! A frame counts as sent once the socket has accepted its first byte, because the event loop keeps the rest
 //! of it and sends that next. The frames after it are discarded, and are staged again later.
@@ -105,8 +105,8 @@ impl Sender<'_> {
         }
     }
 
-    /// Charges the frames that begin within `accepted` bytes one by one, and at least one. Shortens the batch
-    /// to them, and returns their length. To *charge* a frame is to count it against the client's window.
+    /// Charges the frames that begin within `accepted` bytes to the client's window one by one, and at least
+    /// one. Shortens the batch to them, and returns their length.
     fn charge_accepted(&mut self, sub: SubIndex, batch: &mut Batch, accepted: usize) -> usize {
         let log = self.out.log(sub);
         let framing = self.framing(sub, log);

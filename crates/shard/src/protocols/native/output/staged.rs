@@ -1,7 +1,7 @@
 //! Staged output: encoded, unsent frames and their effects.
 //!
-//! An *effect* is the change of state that follows once the socket has accepted a frame. A *compact* header
-//! leaves out the fields that have not changed since the previous frame.
+//! The effect of a frame changes the state once the socket has accepted that frame. A compact header leaves
+//! out the fields that have not changed since the previous frame.
 
 use crate::driver::writer::{FrameRange, Splice};
 use multibeam_broker::log::frames::{StoredFrame, payload_bytes};
