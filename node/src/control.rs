@@ -9,9 +9,9 @@
 //! All tasks run on the node's runtime thread. No decisions are made here; durable state is in the consensus
 //! store.
 //!
-//! The state is divided among *owners*, one in each module. An owner keeps its state private, and holds the
-//! owners that it calls, which are always below it in the order of `node/tests/layers.rs`.
-//! [`Cluster`] only creates the owners, starts their tasks, and passes calls on to them.
+//! The state is divided among components, one in each module. A component keeps its state private, and holds
+//! the components that it calls, which are always below it in the order of `node/tests/layers.rs`.
+//! [`Cluster`] only creates the components, starts their tasks, and passes calls on to them.
 
 mod backups;
 mod balance;
@@ -566,8 +566,8 @@ impl Opened {
     }
 }
 
-/// Opens the node's store and starts a new incarnation. An *incarnation* identifies one run of the node's
-/// process, and grows with each start.
+/// Opens the node's store and starts a new incarnation. That identifies one run of the node's process, and
+/// grows with each start.
 ///
 /// # Errors
 /// See [`IdentityError`].

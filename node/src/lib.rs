@@ -11,7 +11,9 @@
 //! | [`peer`] | links to other nodes |
 //! | [`control`] | the control plane: consensus, leases, commands of operators |
 //! | [`http`] | the admin server and the HTTP API |
-//! | [`linux`] | system calls, threads and monitoring |
+//! | [`storage`] | the store thread |
+//! | [`monitoring`] | time series of the last minutes, and alerts |
+//! | [`linux`] | system calls, threads, and the monitoring of sockets |
 
 #![deny(unsafe_code)]
 

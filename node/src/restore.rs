@@ -1,8 +1,8 @@
 //! Restore: turns backups with messages into the data directory of the first node of a new cluster. The node
 //! does not run meanwhile.
 //!
-//! Messages keep their offsets, but their partitions begin a new generation. Its record names the former one,
-//! so that groups, sessions and cursors go on from where they were (D21).
+//! Messages keep their offsets, but their partitions begin a new generation. The partition state names the
+//! former one, so that groups, sessions and cursors go on from where they were (D21).
 
 use crate::config::NodeConfig;
 use crate::control::{self, IdentityError};

@@ -3,7 +3,7 @@
 //! ```text
 //!  home shards ◄── mailbox ──► StoreTask ──► writer of the journal     all waiting writes as one batch
 //!                                        ──► writer of the messages    flushes, compactions, checkpoints,
-//!   repairs
+//!                                                                      repairs
 //!                                        ──► readers
 //! ```
 //!

@@ -1,6 +1,7 @@
-//! [`Base`]: what all owners of the control plane share, and the questions about it that several of them ask.
+//! [`Base`]: what all components of the control plane share, and the questions about it that several of them
+//! ask.
 //!
-//! State that only one owner changes does not belong here.
+//! State that only one component changes does not belong here.
 
 use crate::config::ClusterSettings;
 use crate::control::runtime::Control;

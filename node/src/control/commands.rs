@@ -121,7 +121,7 @@ impl ClusterControl {
     }
 }
 
-/// Passes each request to the owner that answers it.
+/// Passes each request to the component that answers it.
 pub(super) struct RequestServer<P: Platform> {
     pub(super) platform: P,
     pub(super) reloader: Rc<Reloader<P>>,

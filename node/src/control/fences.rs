@@ -16,7 +16,7 @@ use tokio::sync::Mutex;
 /// The controller repeats its requests with every heartbeat. This state keeps them from piling up while a
 /// disk is slow.
 ///
-/// To *fence* a node, a voter promises to grant it no more leases, so that other nodes can take over its
+/// To fence a node, a voter promises to grant it no more leases, so that other nodes can take over its
 /// partitions.
 pub(super) struct Fences<P: Platform> {
     base: Rc<Base<P>>,

@@ -1,7 +1,7 @@
 //! [`Lease`]: passes the agent's lease on to the shards, and remembers when it was lost.
 //!
-//! The *lease cell* is memory that the shards and the HTTP threads read. It holds two times: until when this
-//! node may commit messages, and until when it may accept tokens.
+//! The shards and the HTTP threads read the [`LeaseCell`]. It holds two times: until when this node may
+//! commit messages, and until when it may accept tokens.
 
 use crate::control::base::{Base, millis};
 use crate::platform::Platform;

@@ -55,7 +55,7 @@ pub(super) struct Membership<P: Platform> {
     times_isolated: Cell<u64>,
 }
 
-/// The owners that get the outputs of the agent and the requests of other nodes.
+/// The components that get the outputs of the agent and the requests of other nodes.
 pub(super) struct Parts<P: Platform> {
     pub(super) lease: Rc<Lease<P>>,
     pub(super) routes: Rc<RouteSender<P>>,

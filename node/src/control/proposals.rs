@@ -156,7 +156,7 @@ impl<P: Platform> Proposer<P> {
     }
 }
 
-/// Changes of partition records and topic classes that wait for the next epoch.
+/// Changes of partition states and topic classes that wait for the next epoch.
 #[derive(Debug, Default)]
 struct WaitingChanges {
     ops: Vec<Op>,

@@ -1,5 +1,5 @@
-//! [`Reporter`]: the status, the warnings and the metrics of this node. It reads the other owners and changes
-//! nothing.
+//! [`Reporter`]: the status, the warnings and the metrics of this node. It reads the other components and
+//! changes nothing.
 
 mod health;
 mod metrics;

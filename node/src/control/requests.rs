@@ -15,8 +15,8 @@ pub(super) const FENCES: u16 = OWN_KINDS;
 /// A stopping node tells a voter that it leads no partition any more: [`SignOff`], with an empty answer.
 pub(super) const SIGN_OFF: u16 = OWN_KINDS + 1;
 
-/// A node proposes changes of the records of partitions that it leads, or of the topic classes: a list of
-/// `Op`, answered by one byte, 1 if the receiver is the controller.
+/// A node proposes changes of the partition states where it leads, or of the topic classes: a list of `Op`,
+/// answered by one byte, 1 if the receiver is the controller.
 pub(super) const CHANGES: u16 = OWN_KINDS + 2;
 
 /// A node tells the controller how many clients it has, and how many more it can admit per second. The answer

@@ -63,9 +63,9 @@ impl<P: Platform> OwnRollbackCheck<P> {
         })
     }
 
-    /// Saves the *write counters* whenever it has changed, if this node is a voter. The write counters is the
-    /// highest number of disk writes that each peer has reported. A peer that later has fewer was rolled back
-    /// to an earlier state of its disk, and saving the numbers lets this node notice that even after its own
+    /// Saves the write counters whenever they have changed, if this node is a voter. They have the highest
+    /// number of disk writes that each peer has reported. A peer that later has fewer was rolled back to an
+    /// earlier state of its disk, and saving the numbers lets this node notice that even after its own
     /// restart.
     ///
     /// Runs as long as the node, and stops the node if a write fails.

@@ -116,8 +116,8 @@ impl<P: Platform> RouteSender<P> {
         }
     }
 
-    /// Whether the store has messages that are not from the cluster with this origin. Using it would discard
-    /// them (D13). The *origin* identifies the cluster, and is 0 while this node does not know it.
+    /// Whether the store has messages that are not from the cluster that `origin` identifies. Using it would
+    /// discard them (D13). `origin` is 0 while this node does not know it.
     fn has_foreign_messages(&self, origin: u64) -> bool {
         origin != 0
             && self.messages.upgrade().and_then(|store| store.origin()).is_some_and(|own| own != origin)

@@ -98,7 +98,7 @@ type SlowUntil = BTreeMap<Replica, Time>;
 /// A change of the metadata that a shard proposes.
 #[derive(Debug, PartialEq, Eq)]
 pub enum ShardProposal {
-    /// Changes of the records of partitions that it leads.
+    /// Changes of the partition states where it leads.
     Records(Box<[(PartitionId, Proposal)]>),
     /// The end of a plan whose children this node cannot fill.
     DropPlan { plan: PlanId, reason: DropReason },

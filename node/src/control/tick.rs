@@ -16,7 +16,7 @@ use std::convert::Infallible;
 use std::io;
 use std::rc::Rc;
 
-/// The owners that have work at every heartbeat.
+/// The components that have work at every heartbeat.
 pub(super) struct Ticker<P: Platform> {
     pub(super) base: Rc<Base<P>>,
     pub(super) clock: Rc<WallClock<P>>,
@@ -29,8 +29,8 @@ pub(super) struct Ticker<P: Platform> {
 }
 
 impl<P: Platform> Ticker<P> {
-    /// Ticks the agent whenever it is due, and does the periodic work of the other owners once per heartbeat.
-    /// Runs as long as the node, unless its timer fails.
+    /// Ticks the agent whenever it is due, and does the periodic work of the other components once per
+    /// heartbeat. Runs as long as the node, unless its timer fails.
     pub(super) async fn run(self) -> io::Result<Infallible> {
         let base = &self.base;
         let mut wait_until = base.platform.timer()?;

@@ -1,7 +1,7 @@
 //! Alerts that a node evaluates by itself, so that the console needs no Prometheus.
 //!
-//! As in Prometheus, an alert is *pending* as soon as its condition holds, and is *firing* once it has held
-//! for the time of its rule.
+//! As in Prometheus, an alert is pending as soon as its condition holds, and is firing once it has held for
+//! the time of its rule.
 
 mod rules;
 

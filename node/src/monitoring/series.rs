@@ -126,7 +126,7 @@ pub struct Budgets {
 }
 
 impl Budgets {
-    /// The fullest of the budgets that refuse something or evict owed messages when they are full.
+    /// The fullest of the budgets that refuse something or evict unacknowledged messages when they are full.
     pub(super) fn fullest_critical(self) -> u8 {
         self.owed.max(self.values).max(self.sessions).max(self.groups).max(self.users).max(self.keys)
     }

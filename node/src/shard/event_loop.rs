@@ -11,9 +11,9 @@
 //! connection has work, `has_work` whether the loop has, and `Shard::wake` whether its shard has. A sleeping
 //! loop with pending work always has a registered wake-up source: an edge, the doorbell or a timer.
 //!
-//! An *edge* is an event that says that a socket has become readable or writable. It is reported only once,
-//! so the loop remembers it in the flags of the connection. The *doorbell* wakes the loop when another thread
-//! has sent it a command. A *slot* is the index of a connection, and is reused after that has closed.
+//! Sockets are edge-triggered: that one has become readable or writable is reported only once, so the loop
+//! remembers this edge in the flags of the connection. The doorbell wakes the loop when another thread has
+//! sent it a command. The slot of a connection is its index in the table, and is reused after it has closed.
 
 mod accepting;
 mod closing;
@@ -277,8 +277,8 @@ impl<K: Kernel> Loop<K> {
             let capacity = self.kernel.free_capacity(usize::from(to.0));
             self.shard.set_quota(to, capacity);
         }
-        // A *sweep* is work that concerns many clients, such as a revocation or a redirect. It may only give
-        // output to so many connections in one turn.
+        // A scan over many clients, as for a revocation or a redirect, may only give output to so many
+        // connections in one turn.
         self.shard.advance_client_scans(self.writers.capacity(&self.limits));
         self.take_events();
         self.take_commands(now);
@@ -489,7 +489,7 @@ impl<K: Kernel> Loop<K> {
             let is_broadcast = needs.wants_to_send && self.shard.has_only_broadcasts(id);
             self.writers.push(slot, &mut connection.flags, is_broadcast);
         }
-        // A stalled session takes no input. The shard reports it as touched when it can go on.
+        // A stalled session takes no input. `poll_touched` reports it when it can go on.
         if (readable || has_whole_frame) && !connection.flags.has(Flags::READ_QUEUED) && !needs.is_stalled {
             connection.flags.set(Flags::READ_QUEUED);
             // Behind a load balancer, the address is known after the PROXY header.
@@ -503,8 +503,7 @@ impl<K: Kernel> Loop<K> {
         }
     }
 
-    /// Refreshes the connections that the shard reports as *touched*, which means that their sessions have
-    /// changed.
+    /// Refreshes the connections whose sessions have changed, as `poll_touched` reports them.
     fn refresh_touched(&mut self, now: Time) {
         while let Some(id) = self.shard.poll_touched() {
             self.refresh(id.slot, now);

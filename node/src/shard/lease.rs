@@ -60,8 +60,8 @@ impl LeaseCell {
     }
 
     /// Until when the node accepts tokens (P13). A lease proves that the shards have the metadata of a
-    /// majority of the voters, and so their revocations. The authentication method lasts until the node
-    /// counts as isolated, so that clients do not notice a short interruption.
+    /// majority of the voters, and so their revocations. The node relies on that until it counts as isolated,
+    /// so that clients do not notice a short interruption.
     #[must_use]
     pub fn metadata_current_until(&self) -> Time {
         Time(self.ends.metadata.load())

@@ -164,7 +164,7 @@ impl EventLog {
     /// Logs the replicas that have become slow since the last call, and those that no longer are. `slow`
     /// lists all that are slow now.
     ///
-    /// A replica is *slow* if its acknowledgements to a leader on this node keep arriving late. The shards
+    /// A replica is slow if its acknowledgements to a leader on this node keep arriving late. The shards
     /// decide that, and drop it from the in-sync sets; this function only reports it.
     pub(super) fn log_slow_replicas(&mut self, slow: Vec<Replica>) {
         let node = self.node.as_str();

@@ -150,7 +150,7 @@ fn remedy_for_copies(metadata: &ClusterMetadata) -> String {
 /// `None` if no partition waits for it.
 fn awaited(metadata: &ClusterMetadata, node: NodeId, gone: &Departed) -> Option<String> {
     let waits = |(id, record): &(&PartitionId, &PartitionRecord)| {
-        // A replica is *current* if its process is a member, and *dead* if it can never return.
+        // `is_current` holds if the process of a replica is a member, and `is_dead` if it can never return.
         let present = record.in_sync.iter().filter(|replica| metadata.is_current(replica)).count();
         let living = || record.in_sync.iter().filter(|replica| !metadata.is_dead(**id, replica));
         // Without any in-sync replica, the node may have the best copy (D19).

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 /// Partition counts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PartitionCounts {
-    /// Partitions with a record.
+    /// Partitions with a `PartitionRecord`.
     pub total: usize,
     /// Partitions with a leader.
     pub with_leader: usize,

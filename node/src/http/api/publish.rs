@@ -98,7 +98,7 @@ pub(super) async fn one(admin: &Admin, peer: &Peer, request: Request<Incoming>) 
     respond_charged(StatusCode::OK, headers, receipt_json(topic, stored), charge)
 }
 
-/// Drops the head of a request, and returns an empty map for the headers of the response. hyper parses the
+/// Drops the header of a request, and returns an empty map for the headers of the response. hyper parses the
 /// next request into that map, so a connection needs no allocation for its headers.
 fn recycle_headers(parts: Parts) -> HeaderMap {
     let mut headers = parts.headers;

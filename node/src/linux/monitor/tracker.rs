@@ -2,8 +2,8 @@
 //! with the shards'.
 //!
 //! The eBPF programs report half-closes and retransmissions at once, however many connections there are. A
-//! *table scan* reads the whole table, as often as its share of a core allows. It finds zero windows and
-//! leaks, and all other troubles if eBPF is not available.
+//! table scan reads the whole table, as often as its share of a core allows. It finds zero windows and leaks,
+//! and all other troubles if eBPF is not available.
 
 use super::ebpf::{Ebpf, EbpfError, KernelCounts};
 use super::sock_diag::{self, Socket};
@@ -255,8 +255,8 @@ impl Task {
         }
     }
 
-    /// Sweeps if that is due, and reports the troubles that have lasted for `after` and the confirmed
-    /// differences between the kernel and the shards.
+    /// Scans the table if that is due, and reports the troubles that have lasted for `after` and the
+    /// confirmed differences between the kernel and the shards.
     async fn check(&mut self, after: Duration) {
         if self.state.table_scan_at <= self.clock.now() {
             self.table_scan().await;

@@ -21,21 +21,23 @@ use tokio::sync::oneshot;
 /// Buffers of one write: enough for a full socket buffer of small ones.
 const SLICES_MAX: usize = 16;
 
-/// A connection without messages for this many heartbeat intervals is *quiet*: both sides then send
-/// keep-alives [`QUIET_HEARTBEATS`] apart. The first message makes it busy again on both sides, so that its
+/// Once a connection has had no messages for this many heartbeat intervals, both sides send keep-alives
+/// [`QUIET_HEARTBEATS`] apart. The first message restores the short interval on both sides, so that its
 /// sender soon notices if the peer is gone.
 const BUSY_INTERVALS: u32 = 10;
 
 /// In a cluster of 60 nodes, keep-alives of all connections would otherwise take more processor time than all
 /// else. This has to be well below `exclude_after_ms`: a keep-alive is what tells the dialler that the other
-/// side has closed a quiet connection.
+/// side has closed an idle connection.
 const QUIET_HEARTBEATS: u32 = 15;
 
-/// The pace grows by one for so many connections, so that the keep-alives of a node grow more slowly than the
-/// cluster. A peer that dies is noticed by the controller, whose heartbeats keep their interval.
+/// The `pace`, the number of intervals between keep-alives, grows by one for so many connections, so that the
+/// keep-alives of a node grow more slowly than the cluster. A peer that dies is noticed by the controller,
+/// whose heartbeats keep their interval.
 const CONNECTIONS_PER_PACE: usize = 8;
 
-/// With the default times, a silent peer is still noticed before the connection becomes quiet.
+/// With the default times, a silent peer is still noticed before the long interval of an idle connection
+/// begins.
 const PACE_MAX: usize = 6;
 
 pub(super) struct Connection<T: LinkThread> {
@@ -56,7 +58,7 @@ pub(super) struct Connection<T: LinkThread> {
     peer_pace: u8,
     /// Intervals that began since the peer was heard.
     silent_intervals: u32,
-    /// Intervals until the connection is quiet.
+    /// Intervals until the connection counts as idle.
     busy_intervals: u32,
 }
 
@@ -124,7 +126,7 @@ impl<T: LinkThread> Connection<T> {
                 if let Err(end) = moved {
                     return end;
                 }
-                // The first message ends the long interval of a quiet connection, so that a dead peer is
+                // The first message ends the long interval of an idle connection, so that a dead peer is
                 // noticed soon.
                 if was_quiet && self.busy_intervals > 0 {
                     break false;
@@ -157,7 +159,7 @@ impl<T: LinkThread> Connection<T> {
         let mut to_send = self.port.to_send.borrow_mut();
         let pace = self.shared.connections.get().div_ceil(CONNECTIONS_PER_PACE).clamp(1, PACE_MAX) as u8;
         let is_due = self.idle_intervals >= if self.busy_intervals > 0 { pace } else { 1 };
-        // The peer has to know a new pace before it applies.
+        // The peer has to know a new `pace` before it applies.
         if (is_due || pace != self.pace) && to_send.is_empty() {
             to_send.push_back(Outgoing::KeepAlive(framing::keep_alive(pace)));
             self.pace = pace;
@@ -171,13 +173,13 @@ impl<T: LinkThread> Connection<T> {
             _ if has_waiting => self.busy_intervals = BUSY_INTERVALS,
             0 => {}
             1 => {
-                // The connection becomes quiet. Its intervals get longer, so silence is counted anew.
+                // The connection now counts as idle. Its intervals get longer, so silence is counted anew.
                 self.busy_intervals = 0;
                 self.silent_intervals = 0;
             }
             _ => self.busy_intervals -= 1,
         }
-        // A peer with a slower pace leaves that many more intervals without a keep-alive.
+        // A peer with a higher `pace` leaves that many more intervals without a keep-alive.
         let extra_intervals = if self.busy_intervals > 0 { self.peer_pace.saturating_sub(1) } else { 0 };
         let allowed = setup.silent_after + setup.heartbeat * extra_intervals.into();
         if setup.heartbeat * self.silent_intervals > allowed {

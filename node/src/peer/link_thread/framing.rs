@@ -7,16 +7,16 @@
 
 use multibeam_broker::commands::command::{PEER_MESSAGE_BYTES_MAX, PEER_PREFIX_BYTES};
 
-/// Takes the position of the partition's number in a keep-alive, with the pace in its last byte.
+/// Takes the position of the partition's number in a keep-alive, with the `pace` in its last byte.
 const KEEP_ALIVE_PARTITION: u32 = 0xffff_ff00;
 
-/// A keep-alive that announces the sender's *pace*: the number of idle heartbeat intervals before it sends
+/// A keep-alive that announces the sender's `pace`: the number of idle heartbeat intervals before it sends
 /// one.
 pub(super) const fn keep_alive(pace: u8) -> [u8; PEER_PREFIX_BYTES] {
     [0, 0, 0, 0, 0xff, 0xff, 0xff, pace]
 }
 
-/// The pace, if this number in the position of a partition marks a keep-alive.
+/// The `pace`, if this number in the position of a partition marks a keep-alive.
 pub(super) fn announced_pace(partition: u32) -> Option<u8> {
     partition.checked_sub(KEEP_ALIVE_PARTITION).map(|pace| pace as u8)
 }

@@ -9,7 +9,7 @@
 //! Nothing here waits: what a shard can't take stays in its port, and only the connection of that port
 //! remains unread (R-flow).
 //!
-//! `SendToPeer` and `FromPeer` are *requests*. Before a thread sends a request, it reserves a slot for the
+//! `SendToPeer` and `FromPeer` are requests. Before a thread sends a request, it reserves a slot for the
 //! reply in the ring that leads back to it. So a reply needs no check of capacity, but each request must get
 //! exactly one: otherwise its slot would stay reserved for ever.
 

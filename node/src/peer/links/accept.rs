@@ -74,7 +74,7 @@ impl<C: ControlPlane> Accept<C> {
             return self.reject(&error);
         }
         self.end_handshake();
-        // Without TLS the address is the verification of a node's identity, so only the resolver may tell it.
+        // Without TLS the address is what verifies a node's identity, so only the resolver may tell it.
         if control.links().tls().is_some() {
             // Later dials of the peer's name then also try the IP address that it has connected from.
             control.links().table.borrow().names.seen_at(&established.address, self.from);

@@ -82,7 +82,7 @@ pub(super) fn peer_link<'a, C: ControlPlane>(
 ) -> PeerLink<'a> {
     let links = control.links();
     let agent = control.agent().borrow();
-    // The *incumbent* is the node that the metadata has under the peer's node id. Its address is vacated if
+    // `incumbent` returns the node that the metadata has under the peer's node id. Its address is vacated if
     // dialling it has failed or led to another disk, or if this node never dials it.
     let is_address_vacated = agent.incumbent(peer).is_none_or(|(disk, address)| {
         let is_never_dialled = address == agent.node_identity().address || !links.settings.may_dial(address);

@@ -100,7 +100,7 @@ impl<K: Kernel> Loop<K> {
     }
 
     /// Gives an accepted socket a slot and a session. At the limit of connections, it displaces one that is
-    /// not admitted yet, or else is marked as *surplus*, so that it gets REJECT.
+    /// not admitted yet, or else is marked as over the limit, so that it gets REJECT.
     fn open(&mut self, sock: K::Sock, address: Option<IpAddr>, now: Time) {
         self.shard.stats().add(Stat::Accepted, 1);
         let token = self.connections.vacancy();

@@ -1,8 +1,8 @@
 //! Closes connections (BYE, shutdown, linger, close), and stops the loop.
 //!
 //! Closing a socket that has unread input resets it, which may destroy the BYE on its way to the client. So
-//! the loop sends BYE, shuts down its sending half, and then *lingers*: it discards input until the client
-//! has closed too, or until a deadline.
+//! the loop sends BYE, shuts down its sending half, and then lingers: it discards input until the client has
+//! closed too, or until a deadline.
 
 use super::Loop;
 use super::connections::{Closing, Flags};

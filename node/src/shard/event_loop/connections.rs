@@ -1,7 +1,7 @@
 //! Connection table of the event loop. Slots are reused; a generation in each token tells connections apart.
 //!
-//! The *tail* of a connection is output that counts as sent for its session, but that the socket has not
-//! accepted yet. A *partial frame* is input that the session has not handled yet.
+//! The [`Tail`] of a connection has output that counts as sent for its session, but that the socket has not
+//! accepted yet. Input that the session has not handled yet is kept as a partial frame.
 
 use super::partial_frames::{ENTRY_BYTES, PartialId};
 use super::socket_buffers::Buffered;

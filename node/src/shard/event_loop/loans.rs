@@ -81,7 +81,7 @@ fn adjust_values(reserve: &Reserve, part: usize, used: usize, loan: &mut usize) 
         reserve.overdraw(part - limit);
         *loan += part - limit;
     } else if limit > used.max(part) {
-        // Another shard may have overdrawn the reserve, which unused loans make up for.
+        // Another shard may have overdrawn the reserve, which borrowed but unused bytes make up for.
         let returned = reserve.temporary_limit().min(limit - used.max(part));
         if returned > 0 {
             reserve.give_back(returned);

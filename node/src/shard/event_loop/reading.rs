@@ -1,9 +1,9 @@
 //! Reads sockets into a shared scratch buffer and passes the bytes to sessions. Partial frames are copied out
 //! of it.
 //!
-//! A *partial frame* is the input of a connection that its session has not handled yet. A read leaves a gap
-//! for it at the start of the scratch buffer, and it is copied there only once the session can go on. With a
-//! transport such as TLS, its last bytes may be *held*, which means that they are not decoded yet.
+//! The input that a session has not handled yet is kept as a partial frame. A read leaves a gap for it at the
+//! start of the scratch buffer, and it is copied there only once the session can go on. With a transport such
+//! as TLS, its last bytes may not be decoded yet (`held`).
 //!
 //! ```text
 //!  scratch:  │ decoded part of the partial frame │ held bytes │ new bytes │

@@ -1,8 +1,8 @@
-//! Stages output for writable connections, sends it in batches, and commits what the sockets accepted.
+//! Stages output for writable connections, sends it in batches, and marks what the sockets accepted as sent.
 //!
-//! To *stage* output is to encode it without changing the session, and to *commit* it is to advance the
-//! session by what the socket has accepted. So a slow client needs no queue of bytes. Only the rest of a
-//! half-written frame is kept, as the *tail* of the connection.
+//! Staging encodes output without changing the session. The session then advances by what the socket has
+//! accepted. So a slow client needs no queue of bytes. Only the rest of a half-written frame is kept, in the
+//! `Tail` of the connection.
 
 use super::connections::Flags;
 use super::tail::Part;
@@ -193,7 +193,7 @@ impl<K: Kernel> Loop<K> {
                 splices: &mut self.staged_splices,
                 bytes_max,
                 splice_bytes: bytes_max,
-                // Most sends have two buffers: the tail and copied frames, or copied frames and a range.
+                // Most sends have two buffers: the `Tail` and copied frames, or copied frames and a range.
                 takes_range: tail == 0,
             };
             let output = self.shard.stage(id, staging, &mut self.staged_frames, now);
@@ -271,8 +271,8 @@ impl<K: Kernel> Loop<K> {
                 if count == total && total >= self.limits.send_bytes {
                     connection.flags.set(Flags::KEEPS_UP);
                 }
-                // What the socket has not accepted may wait in the tail.
-                // After many bytes, a timer has the socket's buffers measured and charged to the user.
+                // What the socket has not accepted may wait in the `Tail`. After many bytes, a timer has the
+                // socket's buffers measured and charged to the user.
                 if let Some(at) = connection.buffered.add(total, now) {
                     self.timers.set(slot, at);
                 }
@@ -319,15 +319,15 @@ impl<K: Kernel> Loop<K> {
             }
         }
         if has_transport && done.is_err() {
-            // Encoded bytes can't be staged again, so all of them move to the tail.
+            // Encoded bytes can't be staged again, so all of them move to the `Tail`.
             let accepted_bytes = 0;
             self.advance_encoded(send, accepted_bytes);
         }
         self.refresh(slot, now);
     }
 
-    /// Applies that the socket accepted `count` bytes of the tail and the staged output, and keeps the rest
-    /// of a half-written frame as the new tail.
+    /// Applies that the socket accepted `count` bytes of the `Tail` and the staged output, and keeps the rest
+    /// of a half-written frame as the new `Tail`.
     fn advance(&mut self, send: &StagedSend, count: usize, now: Time) {
         let id = self.connections.id(send.slot);
         let Some(connection) = self.connections.at_mut(send.slot) else { return };

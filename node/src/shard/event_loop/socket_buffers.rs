@@ -1,4 +1,4 @@
-//! Charges what waits in the buffers of a socket, and its unsent tail, to the user of the connection.
+//! Charges what waits in the buffers of a socket, and its unsent `Tail`, to the user of the connection.
 //!
 //! Most output is gone within milliseconds, so sending only counts bytes. The buffers are measured whenever
 //! the timer of the connection expires: at its heartbeats, soon after it has moved many bytes, and each

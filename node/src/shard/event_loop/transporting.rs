@@ -1,7 +1,7 @@
 //! Passes the bytes of connections with TLS, WebSocket, MQTT or server-sent events through their transports.
 //!
 //! Encoding can't be undone. So the frames of such a connection count as sent once they are encoded, and what
-//! the socket does not accept waits in the tail. That is why they are staged in smaller amounts.
+//! the socket does not accept waits in the `Tail`. That is why they are staged in smaller amounts.
 
 use super::connections::Flags;
 use super::{Loop, StagedSend};
@@ -108,8 +108,8 @@ impl<K: Kernel> Loop<K> {
         }
     }
 
-    /// Stages output after the `tail` unsent bytes of the connection, and commits it. The frames count as
-    /// sent for the session from here on, whatever the socket accepts.
+    /// Stages output after the `tail` unsent bytes of the connection, and marks it as sent for the session,
+    /// whatever the socket accepts.
     pub(super) fn stage_encoded(&mut self, slot: u32, tail: usize, now: Time) {
         let start = self.staged_bytes.len();
         let id = self.connections.id(slot);
@@ -117,7 +117,7 @@ impl<K: Kernel> Loop<K> {
         let splices_start = self.staged_splices.len();
         let mut uncopied = None;
         let mut uncopied_bytes = 0;
-        // A tail can refer to only one splice.
+        // A `Tail` can refer to only one splice.
         if bytes_max > 0
             && self.connections.tail(slot).splice().is_none()
             && self.shard.wants_to_send(id)
@@ -168,7 +168,7 @@ impl<K: Kernel> Loop<K> {
                 splices: splices_start..self.staged_splices.len(),
                 len,
                 range: uncopied,
-                // The frames are already committed.
+                // The frames are already marked as sent.
                 frames: 0..0,
             });
         } else {
@@ -177,7 +177,7 @@ impl<K: Kernel> Loop<K> {
         }
     }
 
-    /// Keeps what the socket did not accept of the tail and the encoded bytes, of which it has accepted
+    /// Keeps what the socket did not accept of the `Tail` and the encoded bytes, of which it has accepted
     /// `count`.
     pub(super) fn advance_encoded(&mut self, send: &StagedSend, count: usize) {
         let Some(connection) = self.connections.at_mut(send.slot) else { return };
