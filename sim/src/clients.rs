@@ -1,5 +1,4 @@
-//! The clients of a run: the [`workload`], [`hostile`] clients, the scenarios of the `scenarios`, and the
-//! `operator`.
+//! The clients of a run: the [`workload`], [`hostile`] clients, the `scenarios`, and the `operator`.
 //!
 //! Clients record what they see in the history, and the oracles judge it. A client fails a run itself only
 //! for a wrong answer to its own request.

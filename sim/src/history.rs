@@ -1,7 +1,7 @@
 //! History of a run: everything that clients did and observed, in order, and the [`Facts`] of what has
 //! happened to the machines. The oracles look at nothing else.
 //!
-//! A *subscription* outlives the process of its client: the next process resumes it after the last position
+//! A subscription outlives the process of its client: the next process resumes it after the last position
 //! that the application had received.
 //!
 //! The `Debug` form of each entry goes into the trace hash: renaming a variant or field changes the hash of

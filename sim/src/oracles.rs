@@ -1,5 +1,5 @@
 //! Oracles: one file per guarantee. They are functions of the settings in a plan and of the history, and
-//! share no code with the node. They accept an anomaly only through an [`Anomaly`].
+//! share no code with the node. They accept what looks like a violation only as an allowed [`Anomaly`].
 //!
 //! Some tolerances apply to every run. In a cluster, a resumed MQTT session may get an expired or displaced
 //! message among its repeats, which another node had skipped. In a page of history, an expired message may be

@@ -118,8 +118,8 @@ pub enum PlanKind {
     /// The settings that users run, under faults that the guarantees promise to survive. Nothing may be lost,
     /// and the published times apply.
     Production,
-    /// Tiny limits and all faults. A loss needs an allowed anomaly, and after the faults each backlog has to
-    /// keep shrinking.
+    /// Tiny limits and all faults. A loss has to be an allowed anomaly, and after the faults each backlog has
+    /// to keep shrinking.
     Stress,
     /// One event with the settings of an operator. A loss or a pause is a result, and not a failure.
     Rehearsal,

@@ -19,7 +19,7 @@ use std::time::Duration;
 
 struct Stream {
     peer: Peer,
-    /// Received, and not a complete head or chunk yet.
+    /// Received, and not a complete header or chunk yet.
     input: Vec<u8>,
     has_last_chunk: bool,
     /// Received, and not returned as events yet.

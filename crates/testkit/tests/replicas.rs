@@ -6,8 +6,8 @@
 //!
 //! Further histories change the classes meanwhile, and check the seals of the partition (G3, G4).
 //!
-//! [`scripts`] has handwritten histories. [`on_disk`] and [`pace`] use the same [`network`], with records
-//! that they write themselves. [`restarts`] has random histories of a partition on disk.
+//! [`scripts`] has handwritten histories. [`on_disk`] and [`pace`] use the same [`network`], with partition
+//! states that they write themselves. [`restarts`] has random histories of a partition on disk.
 
 mod disk;
 mod network;

@@ -16,7 +16,7 @@ use std::time::Duration;
 /// The shard that never runs.
 const NEIGHBOUR: usize = 1;
 
-/// A node with enough devices that the records of their sessions fill the ring to the neighbour, or the
+/// A node with enough devices that the owned values of their sessions fill the ring to the neighbour, or the
 /// window of the internal client.
 fn node_with_devices(config: ShardConfig) -> (Node, Vec<Peer>) {
     let limits = LoopLimits { peak_items_min: 1, ..LoopLimits::default() };

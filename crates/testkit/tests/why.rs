@@ -1,5 +1,5 @@
-//! Verdicts of `why` that need exact control of frames, or a record that is full. `crates/cli/tests/why.rs`
-//! has the others.
+//! Verdicts of `why` that need exact control of frames, or a delivery history that is full.
+//! `crates/cli/tests/why.rs` has the others.
 
 use crate::support::{Node, Peer, publish, subscribe};
 use multibeam_broker::commands::command::{RuntimeCommand, ShardCommand};

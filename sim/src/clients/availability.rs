@@ -2,8 +2,8 @@
 //! has `min_in_sync` in-sync replicas on connected nodes.
 //!
 //! The oracle acts as a load balancer and its users would. It asks `/readyz`, and then subscribes and
-//! publishes at each node that is ready. The *connected* nodes are the ready ones, and those that no fault
-//! has touched, which must be ready. A node that keeps standing still is ready only now and then. It does not
+//! publishes at each node that is ready. It counts as connected the nodes that are ready, and those that no
+//! fault has touched, which must be ready. A node that keeps pausing is ready only now and then. It does not
 //! count as connected if the cluster removes it during the check.
 
 use crate::clients::Shared;

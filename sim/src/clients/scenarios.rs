@@ -1,11 +1,11 @@
-//! Scenarios: scenarios with clients and an oracle of their own, on a further host beside the usual workload.
+//! Scenarios: tests with clients and an oracle of their own, on a further host beside the usual workload.
 //!
 //! A few stress plans have one. Its cluster has no hostile clients and few faults, so that the oracle can
 //! demand more: no repeated message, or no second refusal. With `is_rough` a node is killed meanwhile. Only
 //! the `neighbour` has hostile clients, which flood its node.
 //!
-//! The scenarios of the `journal`, the `devices` and `aging` are different: they run in ordinary plans, with
-//! all their faults. That of the `rooms` runs in both ways.
+//! The scenarios `journal`, `devices` and `aging` are different: they run in ordinary plans, with all their
+//! faults. `rooms` runs in both ways.
 
 mod aging;
 mod broadcast;
@@ -60,8 +60,8 @@ pub(crate) fn configure(scenario: Scenario, config: &mut NodeConfig) {
     }
 }
 
-/// Runs the scenario of the plan's scenario, or else its rooms, its devices and its journal. The plan's
-/// recovery waits for them.
+/// Runs the plan's scenario, or else its rooms, its devices and its journal. The plan's recovery waits for
+/// them.
 pub(crate) async fn run_host(shared: Rc<Shared>) {
     let stage = Stage::new(&shared, "story");
     if let Some(scenario) = shared.plan.scenario {

@@ -269,7 +269,7 @@ pub(crate) async fn get(node: &str, path: &str) -> Option<String> {
     request(node, "GET", path).await
 }
 
-/// The response of an admin server, with its head.
+/// The response of an admin server, with its header.
 pub(crate) async fn request(node: &str, method: &str, path: &str) -> Option<String> {
     let ask = async {
         let mut stream = turmoil::net::TcpStream::connect((node, crate::plan::ADMIN_PORT)).await.ok()?;

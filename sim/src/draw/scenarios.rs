@@ -1,5 +1,5 @@
-//! Draws the plans of the scenarios: healthy clusters with one mild fault, so that a scenario can demand more
-//! of them.
+//! Draws the plans of the scenarios: healthy clusters with one mild fault, so that their oracles can demand
+//! more.
 
 use super::{features, kind_of, stress};
 use crate::clients::scenarios::neighbour::FLOODS_AT_MS;

@@ -143,8 +143,9 @@ impl Processes {
     }
 }
 
-/// If a partition has begun a generation and has then split, both since `before`, this returns the record of
-/// one of its children. The monitors see both changes at once if they happen while the only node is starting.
+/// If a partition has begun a generation and has then split, both since `before`, this returns the partition
+/// state of one of its children. The monitors see both changes at once if they happen while the only node is
+/// starting.
 pub(super) fn child_of_later_generation<'a>(
     before: &ClusterMetadata,
     metadata: &'a ClusterMetadata,

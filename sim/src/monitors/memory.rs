@@ -136,7 +136,7 @@ impl Memory {
 
     /// Records it if a shard has evicted something from a budget that was really full.
     ///
-    /// A shard owns half of its part of a budget, and may be refused a loan of more. If it evicts with less
+    /// A shard owns half of its part of a budget, and may be unable to borrow more. If it evicts with less
     /// than that, nothing is recorded, and so the oracle for gaps fails.
     fn note_full_budgets(&mut self, world: &World, stats: &[u64], index: usize, shard: &Shard) {
         let now = Usage {

@@ -1,7 +1,7 @@
 //! Records what a change of the metadata has done to the partitions and to the topics of the workload.
 //!
-//! `generations` has checked that each loss has a cause, so these facts may allowed anomaly what clients
-//! notice of it.
+//! `generations` has checked that each loss has a cause, so these facts may explain what clients notice of
+//! it.
 
 use super::generations::child_of_later_generation;
 use crate::history::{Fact, Period};

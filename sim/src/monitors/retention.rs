@@ -91,7 +91,7 @@ fn read_offsets(
         if chunk.is_incomplete {
             return Ok(None);
         }
-        // No reader gets the messages of a topic that has left, and each replica frees them when it sweeps.
+        // No reader gets the messages of a topic that has left, and each replica frees them in its next scan.
         let is_here = |entry: &Entry| context.classes.belongs_to(&entry.topic, partition);
         let compared = chunk.retained.iter().filter(|it| is_here(&it.entry) && is_compared(&it.entry));
         offsets.extend(compared.map(|it| it.offset));
@@ -100,7 +100,7 @@ fn read_offsets(
     Ok(Some(offsets))
 }
 
-/// Each replica frees expired messages and ended records when it sweeps, and no subscriber gets those.
+/// Each replica frees expired messages and ended owned values in its next scan, and no subscriber gets those.
 fn is_compared(entry: &Entry) -> bool {
     entry.properties.ttl_ms == 0 && !entry.topic.starts_with("$.")
 }

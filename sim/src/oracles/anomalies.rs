@@ -1,8 +1,8 @@
 //! Allowed anomalies: the only cases in which an oracle accepts what looks like a violation.
 //!
-//! An [`Anomaly`] describes an anomaly with its scope and its time. It applies only if the simulator has
-//! recorded a [`Fact`] that explains this very anomaly. Each kind cites the sentence of the guarantees that
-//! permits it, and a test generates the table in `docs/internals/simulation.md` from this file.
+//! An [`Anomaly`] has a scope and a time. It is allowed only if the simulator has recorded a [`Fact`] that
+//! explains this very anomaly. Each kind cites the sentence of the guarantees that permits it, and a test
+//! generates the table in `docs/internals/simulation.md` from this file.
 //!
 //! Do not add an allowed anomaly, or a sentence to the guarantees, to let a seed pass. Fix the server, or add
 //! the plan to `sim/known-failures`.
@@ -108,7 +108,7 @@ anomalies! {
     permitted_by: "A change of the topic classes can remove a partition, and the cursor of a filter then \
         drops its position in that partition.";
 
-    /// A cursor lacks a partition, because that partition was removed. It allowed anomalies no gap.
+    /// A cursor lacks a partition, because that partition was removed. It excuses no gap.
     PartitionRemoved { partition: u32, period: Period },
     oracles: "P4", in_production: false,
     permitted_by: "A change of the topic classes can remove a partition, and the cursor of a filter then \

@@ -1,8 +1,8 @@
-//! P18, a gap means something: counts the *false* gaps of a production plan, in which the subscriber has
-//! missed nothing.
+//! P18, a gap means something: counts the false gaps of a production plan, in which the subscriber has missed
+//! nothing.
 //!
 //! A node that has forgotten whole topics can't tell a subscriber that was away whether it has missed one.
-//! That allowed anomalies one uncertain gap in a partition for each time that the subscriber was cut off.
+//! That allows one uncertain gap in a partition for each time that the subscriber was cut off.
 
 use super::Anomaly;
 use super::p3_gaps::Known;

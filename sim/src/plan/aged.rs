@@ -1,5 +1,5 @@
-//! The settings of an *aged* plan: the defaults with budgets and times that are scaled down, so that a run
-//! sees a node in its second year.
+//! The settings of a plan that ages its nodes: the defaults with budgets and times that are scaled down, so
+//! that a run sees a node in its second year.
 
 use super::Settings;
 

@@ -141,7 +141,7 @@ pub enum NodeFault {
     /// Partitions a node from all clients.
     Unreachable { node: usize, for_ms: u64 },
     /// An operator changes the classes through a node. `topic` is an index into the topics that may change
-    /// their class, and wraps around. This is no failure, and so it allowed anomalies nothing.
+    /// their class, and wraps around. This is no failure, and so it allows no anomaly.
     Classes { node: usize, topic: usize, change: ClassChange },
     /// A fault that damages what nodes keep on their disks, or the time that they believe.
     Disaster(Disaster),

@@ -28,7 +28,7 @@ pub(crate) const fn at_port(port: u16) -> SocketAddr {
 }
 
 impl Plan {
-    /// The host name of a node. The foreign node, a node of another cluster, comes after all others.
+    /// The host name of a node. The foreign node, which belongs to another cluster, comes after all others.
     #[must_use]
     pub const fn node_name(&self, node: usize) -> &'static str {
         if node < self.cluster.nodes { NODE_NAMES[node] } else { "stranger" }

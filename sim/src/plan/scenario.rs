@@ -1,4 +1,4 @@
-//! Scenarios: scenarios that test one feature with clients of their own, and with few faults.
+//! Scenarios: each tests one feature with clients of its own, and with few faults.
 
 use serde::{Deserialize, Serialize};
 

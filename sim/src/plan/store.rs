@@ -20,7 +20,8 @@ pub struct StoreKnobs {
     pub summary_bytes_min: usize,
     pub compaction_bytes: usize,
     pub check_interval_ms: u64,
-    /// About this many heads of topics fit into memory, and the others are archived. `None` for the default.
+    /// The index entries of about this many topics fit into memory, and the others are archived. `None` for
+    /// the default.
     pub topics_max: Option<usize>,
 }
 

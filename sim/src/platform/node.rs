@@ -58,7 +58,7 @@ pub struct Node {
 }
 
 impl Node {
-    /// The nodes of a plan; none is started. The foreign node, a node of another cluster, is the last.
+    /// The nodes of a plan; none is started. The foreign node, which belongs to another cluster, is the last.
     #[must_use]
     pub fn all(plan: &Plan) -> Vec<Self> {
         let node = |index: usize| {

@@ -1,10 +1,10 @@
 //! Availability phase: begins faults that stay and commands of an operator, and then has the service checked
 //! (P12).
 //!
-//! Like the liveness mode of TigerBeetle's simulator, it keeps a *core* of healthy nodes that reach each
-//! other and have a majority of the voters. Each fault takes a node out of the core. A fault that would leave
-//! the core without a majority is left out, since P12 promises nothing then. Commands only have to leave
-//! enough nodes to which the cluster can move its votes (R11).
+//! Like the liveness mode of TigerBeetle's simulator, it keeps a core of healthy nodes that reach each other
+//! and have a majority of the voters. Each fault takes a node out of the core. A fault that would leave the
+//! core without a majority is left out, since P12 promises nothing then. Commands only have to leave enough
+//! nodes to which the cluster can move its votes (R11).
 
 use super::Schedule;
 use super::backlogs::STALL_MAX_MS;

@@ -329,7 +329,7 @@ impl Routine {
         self.world.nodes[node].cluster.borrow().clone()
     }
 
-    /// Whether the records of all partitions on disk meet a condition, at each node that runs.
+    /// Whether the states of all partitions on disk meet a condition, at each node that runs.
     fn on_disk(&self, is_met: impl Fn(&ClusterMetadata, &PartitionRecord) -> bool) -> bool {
         (0..self.world.plan.cluster.nodes).filter_map(|node| self.cluster(node)).all(|cluster| {
             let metadata = cluster.metadata();

@@ -53,7 +53,7 @@ pub struct Track {
     pub rate_ppm: Option<u64>,
     /// Ordered by their end.
     pub spans: Vec<Span>,
-    /// States at the end of the run, by lane.
+    /// States at the end of the run, by row.
     pub last: Vec<State>,
     /// When [`SPANS_MAX`] was reached.
     pub full_ms: Option<u64>,

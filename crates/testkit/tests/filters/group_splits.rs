@@ -173,7 +173,7 @@ fn member_is_refused_if_the_records_of_its_new_lanes_never_fit() {
         read(&mut world, &mut members);
         (world, members)
     };
-    // Four times this budget has space for 144 records.
+    // Four times this budget has space for 144 owned values.
     let used = begin(1 << 20).0.node.stat(Stat::ValueBytes) as usize;
     let (mut world, mut members) = begin(12 * used);
     split(&mut world, &classes, 192);
@@ -194,7 +194,7 @@ fn group_goes_on_although_the_budget_has_no_space_for_its_new_records() {
         read(&mut world, &mut members);
         (world, members)
     };
-    // Groups get an eighth of the setting, so this has space for half as many records again.
+    // Groups get an eighth of the setting, so this has space for half as many owned values again.
     let used = begin(1 << 20).0.node.stat(Stat::ValueBytes) as usize;
     let (mut world, mut members) = begin(12 * used);
     split(&mut world, &classes, 4);

@@ -161,7 +161,7 @@ fn subscription_resumes_at_a_cursor_after_the_head_of_its_topic() {
     assert_eq!(cursor.position.offset.0, 3);
 }
 
-/// The head of a topic is before the end of its partition, as that of a lagging replica can be.
+/// The end offset of a topic is before the end of its partition, as that of a lagging replica can be.
 #[test]
 fn recent_messages_are_replayed_up_to_a_bound_after_the_head_but_not_after_the_partition() {
     let mut world = World::new(vec![class("a.>", 1, Overflow::Gap, 10)], 4096);

@@ -70,7 +70,8 @@ fn messages(received: Vec<String>) -> Vec<String> {
 #[test]
 fn connected_sessions_stay_and_nothing_is_written_for_them() {
     let world = &mut World::new();
-    // The partitions of a new node have no records yet, and the first ones count as a new generation.
+    // The partitions of a new node have no partition states yet, and the first ones count as a new
+    // generation.
     world.split("other.a.{id}", 2);
     let mut devices = [session("a"), clean("b")]
         .map(|connect| Device::subscribed(&mut world.node, connect, "+/oven", Qos::AtLeastOnce));

@@ -1,7 +1,7 @@
 //! The network: processes with one replica each, the links between them, and their clock.
 //!
-//! The caller decides when a message is sent or delivered, and gives the replicas their records and leases.
-//! Every commit goes to the [`Oracle`].
+//! The caller decides when a message is sent or delivered, and gives the replicas their partition states and
+//! leases. Every commit goes to the [`Oracle`].
 
 use super::oracle::Oracle;
 use multibeam_model::entry::Entry;
@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Adds a line to the story of a network, if it keeps one.
+/// Adds a line to the trace of a network, if it keeps one.
 macro_rules! tell {
     ($network:expr, $($what:tt)*) => {
         if let Some(story) = &mut $network.story {
@@ -248,7 +248,7 @@ fn numbers(entries: &[Arc<Entry>]) -> Vec<u64> {
     entries.iter().map(|entry| entry.number).collect()
 }
 
-/// A message in the story of a failure.
+/// A message in the trace of a failure.
 fn text(message: &ReplicaMessage) -> String {
     match message {
         ReplicaMessage::Open { generation, leader_epoch, commit, entries } => {

@@ -18,7 +18,7 @@ const C: usize = 2;
 const NOW: Time = Time(1);
 const GENERATION: Generation = Generation(1);
 
-/// Three replicas, their disks and their record. Messages arrive at once, and the time stands still.
+/// Three replicas, their disks and their partition state. Messages arrive at once, and the time stands still.
 struct Cluster {
     network: Network,
     disks: [Disk; 3],

@@ -27,7 +27,7 @@ struct Group {
     appended_ms: VecDeque<u64>,
     /// The longest time until a commit, in the last run.
     commit_ms_max: u64,
-    /// Number of changes of the partition record.
+    /// Number of changes of the partition state.
     changes: usize,
 }
 

@@ -1,4 +1,4 @@
-//! Rules of the partition records. Without one of them, acknowledged messages are lost or a partition stops
+//! Rules of the partition states. Without one of them, acknowledged messages are lost or a partition stops
 //! for ever. Each test has the history in its documentation.
 
 use multibeam_cluster::metadata::{
@@ -128,7 +128,7 @@ fn leader_drops_absent_replicas_one_by_one() {
 }
 
 /// {1}: a proposal to add node 2 gets lost, and commits wait for node 2 as long as it may still be applied.
-/// To propose the record as it is settles that.
+/// To propose the partition state as it is settles that.
 #[test]
 fn change_without_a_difference_settles_earlier_proposals() {
     let mut history = History::of(&[1]);

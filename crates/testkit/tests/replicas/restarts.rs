@@ -472,7 +472,7 @@ impl World {
     }
 }
 
-/// Returns the failure of a history, after its story if it `has_scenario`.
+/// Returns the failure of a history, after its trace if `has_scenario` is set.
 fn failure(seed: u64, has_scenario: bool) -> Option<String> {
     let mut world = World::new(seed, has_scenario);
     let result = catch_unwind(AssertUnwindSafe(|| world.run())).unwrap_or_else(|_| Err("panic".to_owned()));

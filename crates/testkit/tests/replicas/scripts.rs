@@ -221,8 +221,8 @@ fn commit_offset_counts_only_after_the_tail_of_its_leader() -> Result<(), String
     world.check()
 }
 
-/// B is gone for good, and the record may not get smaller. So C has to be added before B has acknowledged
-/// anything.
+/// B is gone for good, and the in-sync set may not get smaller. So C has to be added before B has
+/// acknowledged anything.
 #[test]
 fn replica_is_added_before_all_others_have_answered() -> Result<(), String> {
     let world = &mut World::new(3, 2, 2);

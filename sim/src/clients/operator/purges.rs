@@ -76,7 +76,7 @@ async fn await_marker(operator: &Operator, node: usize, purge: Purge) -> Result<
     operator.stage.pause(300..=300).await;
     let shown = check_history(operator, node, purge).await?;
     // With little memory for messages, the marker itself may be evicted. A node that lags can show an empty
-    // history too, so this allowed anomaly is asked for only here, after the faults.
+    // history too, so this anomaly is allowed only here, after the faults.
     let (partition, _) = purge.marker;
     if purge.is_shown_in(&shown) || (shown.is_empty() && operator.may_be_evicted(partition, purge.asked_us)) {
         return Ok(());

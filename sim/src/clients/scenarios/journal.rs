@@ -1,9 +1,10 @@
 //! The journal: last values, history and a consumer group, in ordinary plans and under their faults.
 //!
 //! One writer sets and deletes values, and publishes other messages in between. It writes down what became of
-//! each publish. Readers at all nodes are checked against that record:
+//! each publish. Readers at all nodes are checked against those notes:
 //!
-//! - A replay of values has the value that each topic had at its head, unless that has been replaced since.
+//! - A replay of values has the value that each topic had at its end offset, unless that has been replaced
+//!   since.
 //! - A page of history has all messages of its range, or a gap for them.
 //! - The group handles each message that was stored after it had got the partition, or gets a gap for it.
 //! - After the faults, every node serves values and history.
@@ -104,8 +105,8 @@ impl Received {
 }
 
 impl Journal {
-    /// Moves the writes to the children that have inherited them. A group that has had a parent owes its
-    /// children the same messages.
+    /// Moves the writes to the children that have inherited them. A group that has had a parent has to get
+    /// the same messages from its children.
     fn follow(&mut self, splits: &Splits) {
         for split in &splits.all[self.splits.all.len()..] {
             for write in &mut self.writes {

@@ -1,5 +1,5 @@
 //! Rooms: users with two tabs each enter and leave a room for which they need subscription tokens, while a
-//! moderator removes them and lets them back in. The scenario runs as a scenario, and in ordinary plans under
+//! moderator removes them and lets them back in. It runs in plans of its own, and in ordinary plans under
 //! their faults.
 //!
 //! - A user gets no message that was published after its removal was confirmed, or after its last token has

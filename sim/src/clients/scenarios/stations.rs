@@ -1,8 +1,8 @@
-//! Stations: a burst of messages to topics that share partitions, with different numbers of subscribers at
-//! all nodes.
+//! Message tracing: a burst of messages to topics that share partitions, with different numbers of
+//! subscribers at all nodes.
 //!
-//! `why --message` has the stations of each message in a possible order, and the number of its subscribers.
-//! The histograms of the nodes count each publish once.
+//! `why --message` has the trace events of each message in a possible order, and the number of its
+//! subscribers. The histograms of the nodes count each publish once.
 
 use super::{Stage, eventually};
 use crate::clients::workload::get;

@@ -62,7 +62,7 @@ impl HttpClient {
         }
     }
 
-    /// Sends a request with a new token, and returns the head of the response.
+    /// Sends a request with a new token, and returns the response header.
     async fn send(&mut self, port: u16, mut request: Builder, body: String) -> Option<Response<Incoming>> {
         let stream = self.connector.connect_http(self.shared.name(self.node), port).await.ok()?;
         if let Some(tokens) = &self.shared.plan.node.tokens {

@@ -70,7 +70,7 @@ fn seconds(at_ms: u64) -> String {
     format!("{}.{:03} s", at_ms / 1000, at_ms % 1000)
 }
 
-/// Row of a lane in its group. A failing disk is a strip in the row of the process.
+/// Row of a [`Lane`] in its group. A failing disk is a strip in the row of the process.
 const fn row(lane: Lane) -> u64 {
     match lane {
         Lane::Process | Lane::Disk | Lane::Session => 0,

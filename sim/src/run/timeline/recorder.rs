@@ -245,7 +245,7 @@ fn role(cluster: &Cluster<SimPlatform>) -> Option<State> {
 #[derive(Default)]
 struct Recording {
     track: Track,
-    /// Current state of each lane.
+    /// Current state of each row.
     open: BTreeMap<Lane, Span>,
     /// Reason for the next exit of the process.
     reason: Option<DownReason>,

@@ -60,7 +60,7 @@ impl World {
         self.seals.as_ref().map_or(0, |seals| seals.switches.len())
     }
 
-    /// The seals that were in the record, and were not followed by a switch.
+    /// The seals that were in the partition state, and were not followed by a switch.
     pub(crate) fn cleared_seals(&self) -> usize {
         self.seals.as_ref().map_or(0, |seals| seals.cleared)
     }

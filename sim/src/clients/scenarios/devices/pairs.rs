@@ -1,5 +1,5 @@
-//! Pairs of clients with one client id and clean sessions. A client with a will has a record, and the others
-//! are transient.
+//! Pairs of clients with one client id and clean sessions. A client with a will has an owned value, and the
+//! others are transient.
 
 use super::{ORACLE, Run, Session};
 use crate::clients::workload::mqtt::Link;
@@ -20,7 +20,7 @@ impl Run {
             let until = Instant::now() + Duration::from_millis(self.stage.draw(0..=1_000));
             while Instant::now() < until && first.poll(until).await.is_some() {}
             let Some(mut second) = self.connect_one(&id, has_wills[1]).await else { continue };
-            // A record that was lost with its partition is reported as a takeover too.
+            // An owned value that was lost with its partition is reported as a takeover too.
             let must_stay = has_wills == [false; 2];
             self.pending.borrow_mut().shared_id = Some(id);
             while first.poll(Instant::now() + POLL).await.is_some()
