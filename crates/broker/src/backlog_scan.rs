@@ -2,16 +2,16 @@
 //! that they are evicted last (K2).
 //!
 //! ```text
-//!  read all records ─► measure each backlog ─► rank ─► admit those that fit ─► release the others ─► mark
+//!  read all cursors ─► measure each backlog ─► rank ─► admit those that fit ─► release the others ─► pin
 //!       `scan`                              `backlogs`
 //! ```
 //!
-//! Each home shard takes its own backlog scan, whether it leads its partitions or follows, so a failover
-//! changes nothing. The records of connected sessions count too. Their cursors may be a few seconds old,
+//! Each home shard runs its own backlog scan, whether it leads its partitions or follows, so a failover
+//! changes nothing. The owned values of connected sessions count too. Their cursors may be a few seconds old,
 //! which only protects more.
 //!
-//! A *mark* in a topic log protects its messages after a position. A *backlog* is what the topics of one
-//! stored cursor hold after it.
+//! A retention pin in a topic log protects its messages after a position. The backlog of a stored cursor is
+//! what its topics hold after it.
 //!
 //! Guessing from local reads would not work, because an unread reply looks like an unread command. A copy of
 //! each cursor in the partitions that it reads would add writes there, and the two could disagree. The price
@@ -42,7 +42,7 @@ use scan::{Scan, Scanned};
 use std::time::Duration;
 use tracing::debug;
 
-/// A shard takes backlog scans while it uses more than one part in this many of its equal part of a budget.
+/// A shard runs backlog scans while it uses more than one part in this many of its equal part of a budget.
 const USED_PART: usize = 4;
 
 /// The next backlog scan is due when the shard has stored one part in this many of its limit.
@@ -72,8 +72,9 @@ pub struct StoredPosition {
     pub position: Position,
 }
 
-/// Returns the positions in a last value, if that is the record of a session. Only the protocol knows its
-/// encoding. The positions are in the partitions of these classes, whenever the record was stored (G6).
+/// Returns the positions in a last value, if that is the owned value of a session. Only the protocol knows
+/// its encoding. The positions are in the partitions of these classes, whenever the owned value was stored
+/// (G6).
 pub(crate) type SessionCursors = fn(&Entry, &ClassSet) -> Vec<StoredPosition>;
 
 #[derive(Debug)]
@@ -85,12 +86,12 @@ pub(crate) struct BacklogScan {
     added_before: StoredBytes,
     /// The version of the classes at that time.
     version: u32,
-    /// The last scan has read all partitions of records.
+    /// The last scan has read all partitions of owned values.
     is_complete: bool,
-    /// The last backlog scan has left admitted messages unmarked, because their partition was being copied.
+    /// The last backlog scan has left admitted messages unpinned, because their partition was being copied.
     awaits_copy: bool,
     paused_until: Time,
-    /// The backlogs that were not marked, since the start.
+    /// The backlogs that were not pinned, since the start.
     refused: u64,
     /// Those of the last backlog scan, until they are polled.
     report: Option<UnprotectedBacklogs>,
@@ -100,13 +101,13 @@ pub(crate) struct BacklogScan {
 #[derive(Debug)]
 enum Phase {
     Idle,
-    /// It reads the records, and collects the backlogs of their cursors.
+    /// It reads the owned values, and collects the backlogs of their cursors.
     Reading(Scan, Backlogs),
     /// It decides which backlogs fit.
     Admitting(Backlogs),
-    /// The logs from this slot on may still have marks that the backlog scan has not confirmed.
+    /// The logs from this slot on may still have pins that the backlog scan has not confirmed.
     Releasing(LogSlot),
-    /// The logs from this slot on may still lack their new marks. Those are set last, because together with
+    /// The logs from this slot on may still lack their new pins. Those are set last, because together with
     /// all former ones they could take the whole budget, and the wrong ones would then be revoked.
     Settling(LogSlot),
 }
@@ -144,8 +145,8 @@ impl BacklogScan {
         }
     }
 
-    /// When the backlog scan can take its next step. `has_page` says whether the page of records that it has
-    /// asked for has arrived.
+    /// When the backlog scan can take its next step. `has_page` says whether the page of owned values that it
+    /// has asked for has arrived.
     pub(crate) fn wake(&self, logs: &Logs, has_page: bool, turn: &Turn) -> Wake {
         let has_work = match &self.phase {
             Phase::Idle => self.is_due(logs, turn),
@@ -160,8 +161,8 @@ impl BacklogScan {
     }
 
     /// A backlog scan is due when enough was stored since the last one, and the shard is full enough for
-    /// evictions to be near. A switch counts as enough, because a child has only the marks that its parent
-    /// had during the copy. It is also due after a copy that has kept the last one from marking.
+    /// evictions to be near. A switch counts as enough, because a child has only the pins that its parent had
+    /// during the copy. It is also due after a copy that has kept the last one from pinning.
     fn is_due(&self, logs: &Logs, turn: &Turn) -> bool {
         let has_switched = self.version != turn.config.classes.version();
         let is_due = |bytes: fn(StoredBytes) -> usize| {
@@ -217,7 +218,7 @@ impl Services<'_> {
     fn step_backlog_scan(&mut self, phase: Phase) -> Phase {
         let backlog_scan = &mut self.state.backlog_scan;
         let classes = &self.turn.config.classes;
-        // The backlogs that it has found before a switch are in the parents, so it would release the marks of
+        // The backlogs that it has found before a switch are in the parents, so it would release the pins of
         // their children.
         backlog_scan.is_complete &= backlog_scan.version == classes.version();
         match phase {
@@ -238,11 +239,11 @@ impl Services<'_> {
                 }
                 Phase::Releasing(0)
             }
-            // An incomplete backlog scan may have missed the cursor that a mark is for, so it releases none.
+            // An incomplete backlog scan may have missed the cursor that a pin is for, so it releases none.
             Phase::Releasing(slot) if backlog_scan.is_complete && slot < self.logs.end() => {
-                // No cursor is in a pending child yet, so that keeps the marks of its parent.
+                // No cursor is in a pending child yet, so that keeps the pins of its parent.
                 if self.logs.at(slot).is_some_and(|log| !classes.is_pending(log.partition)) {
-                    // This takes the mark off the messages that this backlog scan has not admitted.
+                    // This takes the pin off the messages that this backlog scan has not admitted.
                     self.logs.release_mark(slot, backlog_scan.began_at);
                 }
                 Phase::Releasing(slot + 1)
@@ -250,7 +251,7 @@ impl Services<'_> {
             Phase::Releasing(_) => Phase::Settling(0),
             Phase::Settling(slot) if slot < self.logs.end() => {
                 self.turn.work += work::MATCH;
-                // This marks the admitted messages. It returns false if it cannot, because their partition is
+                // This pins the admitted messages. It returns false if it cannot, because their partition is
                 // still being copied to this node.
                 backlog_scan.awaits_copy |= !self.logs.settle_mark(slot, backlog_scan.began_at);
                 Phase::Settling(slot + 1)
@@ -261,7 +262,7 @@ impl Services<'_> {
                     awaits_copy = backlog_scan.awaits_copy,
                     "backlog scan has ended"
                 );
-                // Messages become old only if those that are owed have their marks.
+                // Messages become old only if the unacknowledged ones are pinned.
                 if backlog_scan.is_complete && !backlog_scan.awaits_copy {
                     self.logs.handle_backlog_scan(backlog_scan.began_at);
                     self.turn.stats.add(Stat::BacklogScans, 1);
@@ -273,7 +274,8 @@ impl Services<'_> {
         }
     }
 
-    /// Takes one step of [`Phase::Reading`]. The cursors of one record are added before the next one is read.
+    /// Takes one step of [`Phase::Reading`]. The cursors of one owned value are added before the next one is
+    /// read.
     fn read_records(&mut self, mut scan: Scan, mut backlogs: Backlogs) -> Phase {
         if backlogs.add_next(self.logs, self.turn) {
             return Phase::Reading(scan, backlogs);

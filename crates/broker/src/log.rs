@@ -4,16 +4,15 @@
 //! A log is found by its name or its slot. This module knows nothing about replication, so callers pass in a
 //! partition's end.
 //!
-//! The files of `log/` use these terms:
+//! The subscribers of a log are clients of this shard, and its readers are other shards or nodes that keep a
+//! copy of it. Some details of the state of a log:
 //!
-//! * A *subscriber* is a client of this shard. A *reader* is another shard or node that keeps a copy of a
-//!   log.
-//! * A log is *idle* if it has neither. An idle topic stays only for its messages, and may be evicted as a
-//!   whole.
-//! * The *head* of a log is the position of its newest message, even if that message has been evicted.
-//! * A *proxied* log follows a log of another node, because this node has no replica of the partition.
-//! * An *outdated* log still has the state of an earlier generation of its partition, see [`outdated`].
-//! * A *departed* log is one of a topic that its partition no longer has, see [`split`].
+//! * Without subscribers and readers it is idle. An idle topic stays only for its messages, and may be
+//!   evicted as a whole.
+//! * Its end offset, `head`, is that of its newest message, even if that message has been evicted.
+//! * On a proxy it follows a log of another node, because this node has no replica of the partition.
+//! * It may still have the state of an earlier generation of its partition, see [`outdated`].
+//! * It has departed if its partition no longer has its topic, see [`split`].
 //!
 //! Each topic has its own log, and the partition has none, because messages are retained per topic. In one
 //! log per partition, each topic would evict at its own pace, and leave holes between the messages of the
@@ -109,7 +108,7 @@ pub struct Logs {
     pub values: Values,
     /// The memory of messages, and the order in which they are evicted.
     pools: Pools,
-    /// The present limits, including what the shard has borrowed or may overdraw.
+    /// The present limits, including what the shard has borrowed and any temporary limit.
     pub budgets: StoredBytes,
     /// What it could still borrow beyond those.
     pub(crate) borrowable: StoredBytes,
@@ -163,7 +162,7 @@ pub struct Evictions {
     pub(crate) topics: u64,
     /// The messages that those had.
     pub(crate) with_topics: u64,
-    /// Logs that have lost their marks, because too much was owed.
+    /// Logs that have lost their pins, because they protected too much.
     pub(crate) marks: u64,
 }
 
@@ -366,7 +365,7 @@ impl Logs {
         self.partitions.get(&id).into_iter().flat_map(|logs| logs.filters.iter().copied())
     }
 
-    /// Highest head of the topics of a partition that were evicted as a whole in this generation.
+    /// Highest end offset of the topics of a partition that were evicted as a whole in this generation.
     pub fn evicted_to(&self, id: PartitionId, generation: Generation) -> Offset {
         self.partitions.get(&id).map_or(Offset(0), |logs| logs.evicted.to(generation))
     }
@@ -399,8 +398,8 @@ impl Logs {
         let Position { generation, offset: last } = end;
         let evicted_to = self.evicted_to_for(name.partition, &name.text, generation);
         // The log of a filter begins at the end of the partition, and earlier messages are read by pages. A
-        // topic may have had a log that was evicted, so its history is only known after the highest head of
-        // its family.
+        // topic may have had a log that was evicted, so its history is only known after the highest end
+        // offset of its family.
         let start = if name.filter { last } else { evicted_to };
         let state = TopicLogState {
             generation,
@@ -460,7 +459,7 @@ impl Logs {
         slot
     }
 
-    /// Removes a topic log from all indexes and budgets. Unlike [`Logs::evict_topic`], it leaves no record of
+    /// Removes a topic log from all indexes and budgets. Unlike [`Logs::evict_topic`], it leaves no trace of
     /// the messages.
     pub(crate) fn remove(&mut self, slot: LogSlot) {
         self.discharge(slot);
@@ -581,10 +580,11 @@ impl Logs {
         }
     }
 
-    /// Evicts a topic log with its messages. Its partition remembers the head, so that later subscriptions
-    /// can report a gap, unless a child has taken the topic over.
+    /// Evicts a topic log with its messages. Its partition remembers the end offset, so that later
+    /// subscriptions can report a gap, unless a child has taken the topic over.
     pub fn evict_topic(&mut self, slot: LogSlot) {
-        // The head of an outdated log is in an earlier generation, and says nothing about the present one.
+        // The end offset of an outdated log is in an earlier generation, and says nothing about the present
+        // one.
         if self.is_outdated(slot) || self.leaves_no_loss(&self[slot]) {
             return self.remove(slot);
         }

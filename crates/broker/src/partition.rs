@@ -21,16 +21,14 @@
 //! | `repair` | gets the messages of damaged blocks from other replicas |
 //! | `restored_tail` | delays subscriptions after a crash until the last stored messages are committed |
 //! | `state` | one partition: its replica, and its queue of publishes |
-//! | `replication` | the state machine of one replica |
 //!
-//! Each partition has the same *home shard* on every node. A node without an in-sync replica is a *proxy* for
-//! the partition: it forwards publishes like any other, but reads the messages from another node.
+//! Each partition has the same home shard on every node. A node without an in-sync replica is a proxy for the
+//! partition: it forwards publishes like any other, but reads the messages from another node.
 //!
 //! Results and commits are return values: this module knows neither clients nor the readers of topic logs.
 //!
-//! The *record* of a partition is its entry in the cluster metadata, and the *routes* are this shard's copy
-//! of that metadata. The *tail* of a replica has the entries that are not committed yet. A *trim* is an entry
-//! that says which old messages are no longer retained.
+//! Each replica is a state machine of the crate `replication`. It follows the partition state, which is the
+//! entry of its partition in the cluster metadata.
 
 mod append;
 mod apply_snapshot;
@@ -127,7 +125,7 @@ pub struct PartitionsState {
     expected: Vec<LogSlot>,
     /// When partitions have to be checked.
     timers: BTreeSet<(Time, PartitionId)>,
-    /// Changes of partition records that wait for a slot in the ring.
+    /// Changes of partition states that wait for a slot in the ring.
     proposals: Vec<(PartitionId, Proposal)>,
     /// Partitions whose leadership this node has proposed to hand over.
     handing_over: BTreeSet<PartitionId>,
@@ -452,8 +450,8 @@ impl PartitionsState {
         self.table.iter().map(|(id, _)| id).collect()
     }
 
-    /// The partitions that new routes concern: those with a record whose home is this shard, the open ones,
-    /// and the `restored` ones.
+    /// The partitions that new routes concern: those with a partition state whose home is this shard, the
+    /// open ones, and the `restored` ones.
     pub fn ids_to_update(&self, restored: &[PartitionId], turn: &Turn) -> BTreeSet<PartitionId> {
         let own = turn.routes().ids().filter(|id| id.home(turn.setup.shards) == turn.setup.id);
         own.chain(self.ids()).chain(restored.iter().copied()).collect()
@@ -540,13 +538,13 @@ impl PartitionsState {
         ]);
     }
 
-    /// Whether requests wait for the record of a partition, or for its leader. Results that another shard
-    /// still owes, and unanswered requests to the store, count too. Tests use this to tell such waits from
-    /// work that is stuck.
+    /// Whether requests wait for a partition state, or for a leader. Results that another shard still has to
+    /// send, and unanswered requests to the store, count too. Tests use this to tell such waits from work
+    /// that is stuck.
     pub fn awaits_peers(&self, logs: &Logs) -> bool {
         let waits = |(id, partition): (PartitionId, &Partition)| {
-            // Generations begin at 1, and a partition without a record matters only if a topic log waits for
-            // it.
+            // Generations begin at 1, and a partition without a partition state matters only if a topic log
+            // waits for it.
             let has_no_record =
                 partition.generation() == Generation(0) && logs.stored_logs(id).next().is_some();
             let awaits_tail = partition.restored_tail.is_some() && partition.timer.is_some();

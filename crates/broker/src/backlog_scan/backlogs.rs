@@ -1,6 +1,6 @@
-//! [`Backlogs`]: decides which backlogs of one backlog scan are protected, and marks their logs.
+//! [`Backlogs`]: decides which backlogs of one backlog scan are protected, and pins their logs.
 //!
-//! A *backlog* is all that the topics of a subscription hold after its cursor. Each user's backlogs are
+//! The backlog of a subscription is all that its topics hold after its cursor. Each user's backlogs are
 //! sorted by size, and all are admitted in the order of these running totals while they fit into half of both
 //! budgets. This is max-min fairness: the largest backlog of the largest user is the first that counts as
 //! mere history. Bytes that several backlogs share count once.
@@ -39,12 +39,12 @@ const READER_BYTES: usize = 64;
 /// in each topic that it can protect.
 const MEMORY_PART: usize = 2;
 
-/// A backlog within this part of the budgets is marked as soon as it is admitted. Larger ones wait for the
+/// A backlog within this part of the budgets is pinned as soon as it is admitted. Larger ones wait for the
 /// end of the backlog scan.
 const SMALL_PART: usize = 64;
 
-/// Those early marks may add this part of the budgets to the former ones, which is what a shard stores
-/// between two backlog scans.
+/// Those early pins may add this part of the budgets to the former ones, which is what a shard stores between
+/// two backlog scans.
 const EARLY_PART: usize = super::STORED_PART;
 
 /// The backlogs that one backlog scan has not protected.
@@ -60,7 +60,7 @@ type BacklogId = usize;
 
 #[derive(Debug)]
 pub(super) struct Backlogs {
-    /// The cursors of the last record that are not added yet, each with its user and the end of its
+    /// The cursors of the last owned value that are not added yet, each with its user and the end of its
     /// partition.
     incoming: Vec<(UserId, StoredPosition, Offset)>,
     all: Vec<Backlog>,
@@ -82,7 +82,7 @@ pub(super) struct Backlogs {
     walk: Option<Walk>,
     /// What is left of the halves of the budgets.
     free: StoredBytes,
-    /// What may still be marked before the end of the backlog scan.
+    /// What may still be pinned before the end of the backlog scan.
     free_early: StoredBytes,
     /// When the backlog scan began.
     began_at: Time,
@@ -202,7 +202,7 @@ impl Backlogs {
         true
     }
 
-    /// Takes one step after all cursors are added. Returns false once all backlogs are marked or refused.
+    /// Takes one step after all cursors are added. Returns false once all backlogs are pinned or refused.
     ///
     /// It finishes the present walk first. Then it measures all backlogs, then ranks them by the running
     /// total of their user, and then admits them in that order.
@@ -280,7 +280,7 @@ impl Backlogs {
             walk.bytes.messages += bytes.messages;
             walk.bytes.topics += bytes.topics;
             if walk.purpose == Purpose::Admit && !mutations::on(Mutation::OwedNotMarked) {
-                // This only notes the messages. They get their mark early if the backlog is small, and
+                // This only notes the messages. They get their pin early if the backlog is small, and
                 // otherwise at the end of the backlog scan.
                 logs.admit_after(slot, *position);
                 if is_small {
@@ -299,7 +299,7 @@ impl Backlogs {
                     self.begin_walk(walk.id, Purpose::MeasureRest);
                 }
             }
-            // The backlog has grown since it was measured, so its other topics stay unmarked.
+            // The backlog has grown since it was measured, so its other topics stay unpinned.
             (Purpose::Admit, Some(_)) if !fits => {
                 self.refuse(name.text.clone());
                 self.free = self.free.saturating_sub(walk.bytes);

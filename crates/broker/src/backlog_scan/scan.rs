@@ -1,4 +1,4 @@
-//! [`Scan`]: reads the records of all sessions and groups of the cluster, one page at a time.
+//! [`Scan`]: reads the owned values of all sessions and groups of the cluster, one page at a time.
 
 use crate::subscription::Unavailable;
 use crate::turn::Turn;
@@ -13,15 +13,15 @@ use std::sync::Arc;
 use std::time::Duration;
 use tracing::debug;
 
-/// It matches the topics of all records.
+/// It matches the topics of all owned values.
 const RECORDS: SmolStr = SmolStr::new_static("$.>");
 
 /// After this many failed requests, a scan skips each partition that fails, so that the sessions in the
 /// others are still protected.
 const FAILURES_MAX: u8 = 4;
 
-/// Each save moves a record to the end of its partition, so busy sessions can outrun a scan. It follows them
-/// for this long.
+/// Each save moves an owned value to the end of its partition, so busy sessions can outrun a scan. It follows
+/// them for this long.
 const CHASE_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
@@ -33,7 +33,7 @@ pub(super) struct Scan {
     records: Vec<(Offset, Arc<Entry>)>,
     awaits_page: bool,
     failures: u8,
-    /// When it began to read this partition, and when it first met a record that was saved after that.
+    /// When it began to read this partition, and when it first met an owned value that was saved after that.
     began_at: Time,
     chases_since: Option<Time>,
     is_complete: bool,
@@ -73,7 +73,7 @@ impl Scan {
         self.awaits_page
     }
 
-    /// Returns the next record, or says what the scan needs next. `answer` is the result of the last
+    /// Returns the next owned value, or says what the scan needs next. `answer` is the result of the last
     /// [`Scanned::Request`], and has to be set exactly if the scan [awaits a page](Scan::awaits_page). The
     /// scan ends as incomplete if it has skipped or given up a partition.
     pub(super) fn step(&mut self, answer: Option<Result<Box<Page>, Unavailable>>, turn: &Turn) -> Scanned {
@@ -119,8 +119,8 @@ impl Scan {
             return Scanned::Record(record);
         }
         match self.partitions.last() {
-            // The class of the records was split. The switch makes another backlog scan due, which reads the
-            // children.
+            // The class of the owned values was split. The switch makes another backlog scan due, which reads
+            // the children.
             Some(partition) if !turn.config.classes.contains(*partition) => {
                 Scanned::End { is_complete: false }
             }

@@ -1,7 +1,7 @@
 //! [`Ages`]: decides when a message in memory stops being young, by its age or by the traffic after it (K1).
 //!
-//! A full node evicts old messages before young ones. A message is *young* for the burst time of its class,
-//! and until a *backlog scan* has seen it. A backlog scan reads all stored sessions and groups, and marks the
+//! A full node evicts old messages before young ones. A message stays young for the burst time of its class,
+//! and until a backlog scan has seen it. That scan reads all stored sessions and groups, and pins the
 //! messages that they still need.
 
 use multibeam_model::Time;
@@ -9,11 +9,11 @@ use multibeam_model::class::{ClassId, ClassSet};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// A subscription that is owed a message is stored at most this long after it, because a SUBSCRIBE has a
+/// A subscription that has to get a message is stored at most this long after it, because a SUBSCRIBE has a
 /// shorter deadline. This is also the least time for which a message is young.
 const SAVED_WITHIN: Duration = Duration::from_secs(10);
 
-/// A young message is *superseded* once later ones of its class have taken this part of the budget.
+/// A young message loses its protection once later ones of its class have taken this part of the budget.
 const SUPERSEDING_PART: usize = 8;
 
 #[derive(Debug, Default)]
@@ -29,11 +29,11 @@ pub(super) struct Ages {
     stored_bytes: u64,
 }
 
-/// The traffic of a class is divided into periods, each of which has enough bytes to supersede all earlier
-/// messages.
+/// The traffic of a class is divided into periods, each of which has enough bytes to end the protection of
+/// all earlier messages.
 #[derive(Debug, Default)]
 struct Traffic {
-    /// The start of the last complete period. All messages before it are superseded.
+    /// The start of the last complete period. All messages before it have lost their protection.
     last_period_began_at: Time,
     /// The start of the present period, and the bytes that were stored since.
     period_began_at: Time,
@@ -81,16 +81,16 @@ impl Ages {
         self.stored_bytes
     }
 
-    /// The messages of a class before this time are superseded.
+    /// The messages of a class before this time have lost their protection to later traffic.
     pub(super) fn superseded_before(&self, class: ClassId) -> Time {
         self.traffic.get(&class).map_or(Time(0), |traffic| traffic.last_period_began_at)
     }
 
-    /// The messages of a class before this time are old, unless they are marked.
+    /// The messages of a class before this time are old, unless they are pinned.
     pub(super) fn old_before(&self, class: ClassId, classes: &ClassSet) -> Time {
         let before = |time: Time, span: Duration| Time(time.0.saturating_sub(span.as_micros() as u64));
         let past_burst_before = before(self.now, classes.class(class).retain.burst);
-        // A later message may be owed to a subscription that was not stored yet when the last backlog scan
+        // A later message may be needed by a subscription that was not stored yet when the last backlog scan
         // read the sessions.
         let seen_by_backlog_scan_before = before(self.backlog_scan_began_at, SAVED_WITHIN);
         past_burst_before.min(seen_by_backlog_scan_before)

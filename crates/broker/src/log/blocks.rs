@@ -1,5 +1,5 @@
-//! Index of a partition by offset: for each block of offsets, the topics that have a message or their head in
-//! it.
+//! Index of a partition by offset: for each block of offsets, the topics that have a message or their end
+//! offset in it.
 //!
 //! Snapshots, and filters that match very many topics, read the partition through this index, block by block.
 //! Evictions do not update it. Instead, once it has doubled in length, outdated entries are removed in place,
@@ -46,8 +46,8 @@ impl Block {
     }
 }
 
-/// Says that a log has a message, or its head, in a block. It is packed, so expressions copy its fields with
-/// braces instead of borrowing them.
+/// Says that a log has a message, or its end offset, in a block. It is packed, so expressions copy its fields
+/// with braces instead of borrowing them.
 #[derive(Clone, Copy, Debug)]
 #[repr(Rust, packed(4))]
 struct Entry {

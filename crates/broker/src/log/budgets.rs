@@ -3,8 +3,8 @@
 //!
 //! All topics of a partition are on one shard, so equal parts would leave a class with one partition only a
 //! fraction of the node's memory. A shard therefore owns half of its part. The other halves form a reserve,
-//! from which any shard borrows as it grows. A loan is recalled only as far as it is unused, because last
-//! values can't be evicted.
+//! from which any shard borrows as it grows. Borrowed bytes are recalled only as far as they are unused,
+//! because last values can't be evicted.
 
 use super::Logs;
 use super::memory::PoolKind;
@@ -17,7 +17,7 @@ const HEADROOM_BYTES: usize = 16 << 20;
 /// A shard that uses more keeps one part in this many of that free.
 pub(super) const HEADROOM_PART: usize = 4;
 
-/// Loans change in steps of this size, unless the part is small.
+/// The borrowed bytes change in steps of this size, unless the part is small.
 const STEP_BYTES: usize = 1 << 20;
 
 /// A number of bytes for each of the budgets that shards share.
@@ -27,7 +27,7 @@ pub struct StoredBytes {
     pub topics: usize,
     pub values: usize,
     /// The last values that are MQTT sessions or the progress of groups. They have the same limit as other
-    /// values, but a loan of their own, because they are on other shards.
+    /// values, but borrow separately, because they are on other shards.
     pub sessions: usize,
 }
 
@@ -93,8 +93,8 @@ impl StoredBytes {
         let owned = part - Self::lent(part);
         let needed = (used + headroom).saturating_sub(owned);
         let step = (part / 8).clamp(1, STEP_BYTES);
-        // A loan with up to two steps to spare stays as it is, so that a use near a step does not change it
-        // in each turn. A shard that needs no loan returns all of it.
+        // Borrowed bytes with up to two steps to spare stay as they are, so that a use near a step does not
+        // change them in each turn. A shard that needs none returns all of them.
         let is_fitting = (needed..needed + 2 * step).contains(&loan) && (needed > 0 || loan == 0);
         if is_fitting { loan } else { needed.next_multiple_of(step) }
     }
@@ -102,7 +102,7 @@ impl StoredBytes {
 
 impl Logs {
     pub fn refresh_stats(&self, stats: &mut Stats) {
-        // The temporary limit is reported as part of the loan.
+        // What is stored under the temporary limit is reported as part of the loan.
         let overdrawn = self.overdrawn();
         stats.refresh(self.fullness());
         stats.refresh([
@@ -129,8 +129,8 @@ impl Logs {
         let values_max = self.budgets.values + self.borrowable.values;
         let sessions_max = self.budgets.sessions + self.borrowable.sessions;
         let [values, sessions, groups] = self.values.budgets_used();
-        // A backlog scan protects owed messages up to half of each budget, so that half counts as 100
-        // percent.
+        // A backlog scan protects unacknowledged messages up to half of each budget, so that half counts as
+        // 100 percent.
         let owed_topics = percent(self.idle.bytes_of(PoolKind::Owed), topics_max / 2);
         [
             (Stat::MessagesPercent, percent(self.message_bytes(), messages_max)),

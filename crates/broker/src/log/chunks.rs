@@ -1,8 +1,5 @@
 //! Finds the content of a snapshot chunk through the index of blocks, so that the leader does not visit all
 //! topics for each chunk.
-//!
-//! A *snapshot* brings a replica the committed state that it lacks. Each *chunk* of it covers a range of
-//! offsets.
 
 use super::Logs;
 use super::blocks::Block;
@@ -21,8 +18,8 @@ pub(crate) struct ChunkContent {
     pub(crate) to: Offset,
     /// The offset, the log and the index of each message, in no particular order.
     pub(crate) messages: Vec<(Offset, LogSlot, u64)>,
-    /// The logs that have lost messages, each with the offset of its first message, or with its head if it
-    /// has none.
+    /// The logs that have lost messages, each with the offset of its first message, or with its end offset if
+    /// it has none.
     pub(crate) starts: Vec<(Offset, LogSlot)>,
     /// The number of entries that were read in the index.
     pub(crate) examined: usize,
@@ -63,8 +60,8 @@ impl Logs {
                 // A topic may be listed for many blocks. Its start is reported only in the one with its first
                 // message.
                 let listed_at = log.first().map_or(log.head().offset, |first| first.offset);
-                // An empty log whose head is uncertain is left out, because the partition's `evicted_to` says
-                // as much.
+                // An empty log whose end offset is uncertain is left out, because the partition's
+                // `evicted_to` says as much.
                 let has_history = log.len() > 0 || log.head() > log.lost();
                 if is_in_block(&listed_at) && has_history && log.first_prev().offset > Offset(0) {
                     content.starts.push((listed_at, *slot));
@@ -75,9 +72,9 @@ impl Logs {
     }
 
     /// For each topic of a partition that retains a message up to `to`, the offset of the last such message.
-    /// The result is sorted. Of more than `count_max` topics, it prefers those with owed messages. If whole
-    /// topics were evicted, a snapshot uses it to tell the replica which of its topics are intact. A message
-    /// is *owed* while a stored session or a group has not acknowledged it.
+    /// The result is sorted. Of more than `count_max` topics, it prefers those with messages that a stored
+    /// session or a group has not acknowledged. If whole topics were evicted, a snapshot uses it to tell the
+    /// replica which of its topics are intact.
     pub(crate) fn last_offsets_up_to(
         &self,
         partition: PartitionId,
@@ -114,7 +111,8 @@ impl Logs {
 
     /// Lets the log of a topic begin where it does on the leader. `listed_at` must not be before any message
     /// of the partition. Returns whether the log has changed. `losses` says what the leader's log has lost
-    /// before its start, and `listed_at` is the offset of its first message, or its head if it has none.
+    /// before its start, and `listed_at` is the offset of its first message, or its end offset if it has
+    /// none.
     ///
     /// A log with messages changes only if this replica has missed later ones that the leader has evicted.
     /// The leader has then evicted these messages too. Keeping them would leave a hole in the log, and a hole

@@ -1,8 +1,8 @@
 //! [`CopyTimes`]: remembers when the messages of a partition have arrived in snapshot chunks.
 //!
-//! A copied message may be days old and still be owed to a session, without a mark. So it counts as young
-//! from the time of its copy. Chunks arrive in the order of offsets, so these times also keep the order in
-//! which the messages were stored.
+//! A copied message may be days old and still be needed by a session, without a retention pin. So it counts
+//! as young from the time of its copy. Chunks arrive in the order of offsets, so these times also keep the
+//! order in which the messages were stored.
 
 use multibeam_model::Time;
 use multibeam_wire::Offset;

@@ -11,11 +11,11 @@ const FAMILIES_MAX: usize = 8;
 
 #[derive(Debug, Default)]
 pub(super) struct EvictedTopics {
-    /// The highest head of all evicted topics.
+    /// The highest end offset of all evicted topics.
     to: Position,
     /// The same for the topics of which nothing is known.
     unnamed_to: Offset,
-    /// Filters without `>`, each with the highest head of its evicted topics.
+    /// Filters without `>`, each with the highest end offset of its evicted topics.
     families: Vec<(String, Offset)>,
 }
 
@@ -29,7 +29,8 @@ impl EvictedTopics {
         self.to.generation = generation;
     }
 
-    /// Records that a topic with this head has no log any more. `topic` is `None` if its name is not known.
+    /// Records that a topic with this end offset has no log any more. `topic` is `None` if its name is not
+    /// known.
     pub(super) fn add(&mut self, topic: Option<&str>, head: Position) {
         if head.generation > self.to.generation {
             *self = Self::before(Position { offset: Offset(0), ..head });
@@ -66,7 +67,7 @@ impl EvictedTopics {
         Some(at)
     }
 
-    /// The highest head of all evicted topics.
+    /// The highest end offset of all evicted topics.
     pub(super) fn to(&self, generation: Generation) -> Offset {
         if self.to.generation == generation { self.to.offset } else { Offset(0) }
     }

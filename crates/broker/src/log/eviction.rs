@@ -7,9 +7,9 @@
 //! The debug log has a line for each topic that is evicted or emptied. Other evictions of messages are the
 //! normal state of a full node, so they only get a line with the totals now and then.
 //!
-//! Each log is in one *pool*. A *cache* only repeats messages that are retained elsewhere. A message is
-//! *owed* if a stored session or a group still needs it, which the *mark* of its log records. Any other
-//! message is *young* at first and *old* later. A young one is *superseded* once later messages of its class
+//! Each log is in one pool, see [`PoolKind`]. A cache only repeats messages that are retained elsewhere. The
+//! retention pin of a log says which messages a stored session or a group has not acknowledged. Any other
+//! message is young at first and old later. A young one loses its protection once later messages of its class
 //! have taken much of the budget.
 
 use super::Logs;
@@ -102,7 +102,7 @@ impl Logs {
         self.partitions.get(&self[slot].partition).map(|partition| &partition.copy_times)
     }
 
-    /// The pool for a message of this log and this time, if that is neither cached nor owed.
+    /// The pool for a message of this log and this time, if that is neither cached nor pinned.
     pub(super) fn pool_by_age(&self, slot: LogSlot, time: Time) -> PoolKind {
         let old_before = self.ages.old_before(self[slot].partition.class, &self.classes);
         if time < old_before { PoolKind::Old } else { PoolKind::Young }
@@ -125,7 +125,7 @@ impl Logs {
                 Charged::Messages => {
                     self.pools.next_victim(self.budgets.messages, |class| self.ages.superseded_before(class))
                 }
-                // Traffic is only measured for messages, so no idle topic counts as superseded.
+                // Traffic is only measured for messages, so no idle topic loses its protection to it.
                 Charged::IdleTopics => self.idle.next_victim(self.budgets.topics, |_| Time(0)),
             };
             let slot = slot.expect("a budget that is exceeded has a log");
@@ -152,7 +152,7 @@ impl Logs {
         let before = Self::messages_of(log);
         let first_stored_at = log.first().map_or(Time(0), |first| self.stored_at(slot, first));
         let time = first_stored_at.max(log.listed_at());
-        // Caches and owed logs stay in their pools at any age.
+        // Caches and pinned logs stay in their pools at any age.
         if matches!(log.pool, PoolKind::Old | PoolKind::Young) {
             self[slot].pool = self.pool_by_age(slot, time);
             self[slot].set_listed_at(time);
@@ -162,7 +162,7 @@ impl Logs {
         if before == after { Relisted::Unchanged } else { Relisted::Moved }
     }
 
-    /// Makes a log give up some memory. An owed log loses its unused memory or its mark instead of messages.
+    /// Makes a log give up some memory. A pinned log loses its unused memory or its pin instead of messages.
     #[inline(never)]
     fn evict_messages(&mut self, slot: LogSlot) {
         let class = self[slot].partition.class;
@@ -176,7 +176,7 @@ impl Logs {
             PoolKind::Old => self.ages.old_before(class, &self.classes),
             PoolKind::Young => self.ages.superseded_before(class),
             PoolKind::Owed if self[slot].has_slack() => return self.shrink(slot),
-            // Without its mark the log is in another pool, where it competes with all others.
+            // Without its pin the log is in another pool, where it competes with all others.
             PoolKind::Owed => return self.revoke_mark(slot),
             PoolKind::Loan => unreachable!("a log on loan counts against no budget"),
         };
@@ -227,7 +227,7 @@ impl Logs {
         }
     }
 
-    /// Takes a topic out of the budget for idle ones. An owed topic only loses its mark, and goes when it
+    /// Takes a topic out of the budget for idle ones. A pinned topic only loses its pin, and goes when it
     /// comes first again.
     #[inline(never)]
     fn evict_idle_topic(&mut self, slot: LogSlot) {

@@ -29,7 +29,7 @@ pub struct Frames {
     /// It has at least one message if there are sealed segments.
     open: Segment,
     sealed: Option<Box<Sealed>>,
-    /// The time by which the log is ordered for eviction, and its marks. They are here so that a log without
+    /// The time by which the log is ordered for eviction, and its pins. They are here so that a log without
     /// messages needs no space for them. The time is never before the log got its first message.
     pub(super) listed_at: Time,
     pub(super) marks: Marks,

@@ -4,8 +4,7 @@
 //!   on each shard, in the ledger.
 //! * A log with readers on other nodes is charged to a budget as large as `topics_bytes_max`, in which larger
 //!   users are refused first.
-//! * An *idle* log, which has no subscribers and no readers, is charged to `topics_bytes_max`, see
-//!   [`super::memory`].
+//! * A log without subscribers and readers is charged to `topics_bytes_max`, see [`super::memory`].
 //!
 //! So a subscription can't take the space of stored topics, and a publish never has to be refused for lack of
 //! it.
@@ -72,7 +71,7 @@ impl TopicLog {
             Kept::Idle(kind) => (kind, self.home_bytes()),
             Kept::ForUsers | Kept::ForNodes => (PoolKind::Young, 0),
         };
-        // If too many topics are owed, the newest lose their marks. An old one would be evicted at once,
+        // If too many topics are pinned, the newest lose their pins. An old one would be evicted at once,
         // whereas a new one lasts until a backlog scan has decided which backlogs fit.
         let rank = if kind == PoolKind::Owed { Item::rank_by_youth } else { Item::rank_by_age };
         Item {
@@ -83,7 +82,7 @@ impl TopicLog {
         }
     }
 
-    /// Its pool as an idle topic. That is `by_age` unless it is on loan, is owed, or has no own messages.
+    /// Its pool as an idle topic. That is `by_age` unless it is on loan, is pinned, or has no own messages.
     #[inline]
     fn idle_pool(&self, by_age: PoolKind) -> PoolKind {
         match self.pool {
@@ -183,7 +182,7 @@ impl Logs {
         });
     }
 
-    /// Moves an idle topic to another pool if it has got or lost all its messages, or a mark.
+    /// Moves an idle topic to another pool if it has got or lost all its messages, or a pin.
     #[inline]
     pub(super) fn update_idle(&mut self, slot: LogSlot) {
         let Kept::Idle(before) = self[slot].kept else { return };
@@ -213,7 +212,7 @@ impl Logs {
         Relisted::Moved
     }
 
-    /// Evicts the log of a session record on disk after a write, unless it has a reader. The record is only
+    /// Evicts the log of a stored session on disk after a write, unless it has a reader. The session is only
     /// ever read as a last value, so the log would be a second copy for each session.
     #[inline]
     pub(crate) fn evict_if_unneeded(&mut self, slot: LogSlot, written: &Entry) {

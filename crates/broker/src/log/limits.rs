@@ -1,9 +1,9 @@
 //! [`Limits`]: which messages one topic log keeps.
 //!
-//! Only the log of a topic in a replica in memory has history. Other logs are *caches* of the latest
-//! messages: the copies on other shards and nodes, the logs of filters, and the logs of topics on disk. A
-//! subscriber that is behind a cache reads pages. The caches of a topic that conflates have the limits of its
-//! history, so that conflation needs no page while memory is plentiful.
+//! Only the log of a topic in a replica in memory has history. Other logs are caches of the latest messages:
+//! the copies on other shards and nodes, the logs of filters, and the logs of topics on disk. A subscriber
+//! that is behind a cache reads pages. The caches of a topic that conflates have the limits of its history,
+//! so that conflation needs no page while memory is plentiful.
 
 use super::topic_log::{Source, TopicLog};
 use crate::log::segment::IndexEntry;
@@ -133,7 +133,7 @@ impl<'a> Limits<'a> {
         }
     }
 
-    /// Whether the log frees messages that are [spent](Limits::first_spent_at).
+    /// Whether the log frees messages that [expire](Limits::first_spent_at) after the burst time.
     fn frees_spent(&self) -> bool {
         !self.is_cache && !self.burst().is_zero()
     }
@@ -161,7 +161,7 @@ impl<'a> Limits<'a> {
         self.age().is_some_and(|age| message.ingress.at_age(age) <= now)
     }
 
-    /// When the first message of a log is *spent*, if ever: it is not young any more, and has QoS 0 or has
+    /// When the first message of a log expires, if ever: it is not young any more, and has QoS 0 or has
     /// outlived its time to live.
     fn first_spent_at(&self, log: &TopicLog) -> Option<Time> {
         let first = log.first().filter(|_| self.frees_spent())?;
@@ -171,11 +171,11 @@ impl<'a> Limits<'a> {
 
     #[inline]
     pub(super) fn is_first_spent(&self, log: &TopicLog, now: Time) -> bool {
-        // No young message is spent. Checking that first avoids decoding its frame for the QoS.
+        // No young message expires. Checking that first avoids decoding its frame for the QoS.
         self.frees_spent() && !self.is_young(log, now) && self.first_spent_at(log).is_some_and(|at| at <= now)
     }
 
-    /// When the first message of a log gets too old, or is spent. If the log [has a
+    /// When the first message of a log gets too old, or expires. If the log [has a
     /// surplus](Limits::has_surplus), also when that message stops being young.
     pub(super) fn next_change(&self, log: &TopicLog, has_surplus: bool) -> Option<Time> {
         let first = log.first()?;

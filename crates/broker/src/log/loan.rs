@@ -5,10 +5,10 @@
 //! uses the part of `users_bytes_max` that the clients of the node leave free instead. If that runs short,
 //! the plan is dropped.
 //!
-//! After the switch, the loan is *repaid*: the logs and values of the children move to their usual budgets. A
-//! parent is often on another shard, and drops its topics within a fraction of [`REPAID_AFTER`], so that time
-//! stands in for a message from there. What those budgets can't hold becomes an
-//! [temporary limit](super::temporary_limit), so a repayment evicts nothing.
+//! After the switch, the logs and values of the children move to their usual budgets. A parent is often on
+//! another shard, and drops its topics within a fraction of [`REPAID_AFTER`], so that time stands in for a
+//! message from there. A [temporary limit](super::temporary_limit) covers what those budgets can't hold, so
+//! this repayment evicts nothing.
 
 use super::Logs;
 use super::budgets::StoredBytes;
@@ -79,7 +79,8 @@ impl Loan {
 }
 
 impl Logs {
-    /// The memory of the messages, topics and last values that are on loan, including the temporary limit.
+    /// The memory of the messages, topics and last values that are on loan, including what is stored under
+    /// the temporary limit.
     pub fn loan_bytes(&self) -> usize {
         let overdrawn = self.overdrawn();
         self.unbudgeted_bytes() + overdrawn.messages + overdrawn.topics + overdrawn.values
@@ -159,7 +160,7 @@ impl Logs {
         self[slot].pool = PoolKind::Young;
         let after = Self::messages_of(&self[slot]);
         self.pools.update(slot, before, after);
-        // This finds the right pool for an owed log, and moves the charge of an idle topic too.
+        // This finds the right pool for a pinned log, and moves the charge of an idle topic too.
         self.change(slot, |_, _| {});
     }
 }

@@ -1,8 +1,9 @@
-//! Marks: the first offset of a topic log that a stored session or a group has not acknowledged (K2).
+//! Retention pins (`Marks`): the first offset of a topic log that a stored session or a group has not
+//! acknowledged (K2).
 //!
-//! The messages from the mark on are *owed*, and are evicted last. A *backlog scan* sets the marks: it reads
-//! all stored sessions and groups, and *admits* their backlogs as far as half of each budget allows, see
-//! `services/backlog_scan.rs`. Marks only change the order of eviction, so a gap never depends on one.
+//! The messages from the pin on are evicted last. The backlog scan sets the pins: it reads all stored
+//! sessions and groups, and admits their backlogs as far as half of each budget allows, see
+//! [`crate::backlog_scan`]. Pins only change the order of eviction, so a gap never depends on one.
 
 use super::Logs;
 use super::budgets::StoredBytes;
@@ -18,13 +19,13 @@ use multibeam_wire::{Offset, Position};
 use smol_str::SmolStr;
 use tracing::debug;
 
-/// It is after every message, so the lower of two marks is the one that protects more.
+/// It is after every message, so the lower of two pins is the one that protects more.
 const UNMARKED: Offset = Offset(u64::MAX);
 
-/// The marks of one log. The present one stays in force until the backlog scan has found all backlogs.
+/// The pins of one log. The present one stays in force until the backlog scan has found all backlogs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Marks {
-    /// The mark that eviction respects.
+    /// The pin that eviction respects.
     present: Offset,
     /// What the running backlog scan has found so far.
     next: Offset,
@@ -49,12 +50,12 @@ impl TopicLog {
         self.frames().map(|frames| frames.marks).unwrap_or_default()
     }
 
-    /// Whether any of its messages is owed.
+    /// Whether any of its messages is pinned.
     pub(super) fn is_owed(&self) -> bool {
         self.marks().present != UNMARKED && self.len() > 0
     }
 
-    /// Whether its message at this offset is owed.
+    /// Whether its message at this offset is pinned.
     pub fn is_owed_at(&self, offset: Offset) -> bool {
         offset >= self.marks().present
     }
@@ -64,7 +65,7 @@ impl TopicLog {
         self.is_owed() && self.first().is_some_and(|first| self.is_owed_at(first.offset))
     }
 
-    /// The memory that the messages after `cursor` and before `mark` need. Without a mark, that includes the
+    /// The memory that the messages after `cursor` and before `mark` need. Without a pin, that includes the
     /// log itself.
     fn bytes_before_mark(&self, cursor: Position, mark: Offset) -> StoredBytes {
         let Some(frames) = self.frames() else { return StoredBytes::default() };
@@ -115,17 +116,17 @@ impl Logs {
     }
 
     /// Records that the running backlog scan has admitted the messages of a log after `cursor`. They get
-    /// their mark from [`Logs::mark_early`] or [`Logs::settle_mark`].
+    /// their pin from [`Logs::mark_early`] or [`Logs::settle_mark`].
     pub fn admit_after(&mut self, slot: LogSlot, cursor: Position) {
         let log = &self[slot];
-        // The log needs no mark if the cursor has passed all its messages.
+        // The log needs no pin if the cursor has passed all its messages.
         let Some(first) = log.offset(log.index_after(cursor)) else { return };
         let marks = log.marks();
         self.set_marks(slot, Marks { next: marks.next.min(first), ..marks });
     }
 
-    /// Marks the admitted messages of a log after `cursor` before the backlog scan has ended, if that adds no
-    /// more than `free` to what is owed. Returns what it has added. It marks nothing if the partition has
+    /// Pins the admitted messages of a log after `cursor` before the backlog scan has ended, if that adds no
+    /// more than `free` to what is pinned. Returns what it has added. It pins nothing if the partition has
     /// been copied from a snapshot since `backlog_scan_began_at`.
     pub(crate) fn mark_early(
         &mut self,
@@ -145,38 +146,38 @@ impl Logs {
         }
     }
 
-    /// Puts a mark into force, unless an earlier one is.
+    /// Puts a pin into force, unless an earlier one is.
     fn mark_from(&mut self, slot: LogSlot, first: Offset) {
         let marks = self[slot].marks();
         self.set_marks(slot, Marks { present: marks.present.min(first), ..marks });
-        // The backlog scan has only counted the memory that is in use. Unused memory would let the owed logs
-        // exceed their share.
+        // The backlog scan has only counted the memory that is in use. Unused memory would let the pinned
+        // logs exceed their share.
         if self[slot].pool == PoolKind::Owed && self[slot].has_slack() {
             self.shrink(slot);
         }
     }
 
-    /// Marks a message as owed because the replica from which it was copied has. A backlog scan still has to
+    /// Pins a message because the replica from which it was copied has pinned it. A backlog scan still has to
     /// measure its backlog.
     pub fn mark_copied(&mut self, slot: LogSlot, offset: Offset) {
         let marks = self[slot].marks();
         self.set_marks(slot, Marks { present: marks.present.min(offset), ..marks });
     }
 
-    /// Takes the mark off the messages in this slot that a complete backlog scan has not admitted. The slot
+    /// Takes the pin off the messages in this slot that a complete backlog scan has not admitted. The slot
     /// may be empty.
     pub fn release_mark(&mut self, slot: LogSlot, backlog_scan_began_at: Time) {
         let Some(Marks { present, next }) = self.at(slot).map(TopicLog::marks) else { return };
-        // A backlog scan releases before it sets new marks, because the marks of two backlog scans together
+        // A backlog scan releases before it sets new pins, because the pins of two backlog scans together
         // could exceed their share.
         if present < next && self.is_copy_finished(slot, backlog_scan_began_at) {
             self.set_marks(slot, Marks { present: next, next });
         }
     }
 
-    /// Ends a backlog scan for the log in this slot, if there is one. Returns false if admitted messages stay
-    /// unmarked, because of a copy. The mark that the backlog scan has found is put into force. A *copy* is a
-    /// transfer of the partition by snapshot since `backlog_scan_began_at`.
+    /// Ends a backlog scan for the log in this slot, if there is one, and puts the pin that it has found into
+    /// force. Returns false if admitted messages stay unpinned, because the partition has been copied by
+    /// snapshot since `backlog_scan_began_at`.
     #[must_use]
     pub fn settle_mark(&mut self, slot: LogSlot, backlog_scan_began_at: Time) -> bool {
         let marks = self.at(slot).map(TopicLog::marks).unwrap_or_default();
@@ -193,7 +194,7 @@ impl Logs {
     }
 
     /// Whether a backlog scan has seen the whole partition of a log. During a copy, it misses the backlogs
-    /// that arrive later, and takes large ones for small. So the marks of the leader stay in force.
+    /// that arrive later, and takes large ones for small. So the pins of the leader stay in force.
     fn is_copy_finished(&self, slot: LogSlot, backlog_scan_began_at: Time) -> bool {
         self.copy_times(slot).is_none_or(|times| times.is_finished_before(backlog_scan_began_at))
     }
@@ -203,12 +204,12 @@ impl Logs {
         self.last_copy_finished_at
     }
 
-    /// A complete backlog scan that began at this time has settled all marks.
+    /// A complete backlog scan that began at this time has settled all pins.
     pub(crate) const fn handle_backlog_scan(&mut self, began_at: Time) {
         self.ages.handle_backlog_scan(began_at);
     }
 
-    /// The memory of the logs that have nothing but owed messages.
+    /// The memory of the logs that have nothing but pinned messages.
     pub(crate) fn owed_bytes(&self) -> usize {
         self.pools.bytes_of(PoolKind::Owed)
     }
@@ -222,7 +223,7 @@ impl Logs {
         }
     }
 
-    /// Lets the messages of a log count as mere history, because too much is owed.
+    /// Lets the messages of a log count as mere history, because the pins protect too much.
     pub(super) fn revoke_mark(&mut self, slot: LogSlot) {
         let log = &self[slot];
         debug!(
@@ -234,7 +235,7 @@ impl Logs {
         self.set_marks(slot, Marks::default());
     }
 
-    /// Changes the marks of a log, which may move it to another pool.
+    /// Changes the pins of a log, which may move it to another pool.
     fn set_marks(&mut self, slot: LogSlot, marks: Marks) {
         if self[slot].marks() != marks {
             self.change(slot, |log, _| log.set_marks(marks));

@@ -7,13 +7,13 @@
 //! 1. Caches go first, down to a sixteenth of the budget. A single log of young messages follows, down to a
 //!    quarter, so that one busy topic does not erase the history of all others. That waits while another
 //!    user has more young messages in a class.
-//! 2. Then the class with the most bytes that are not owed gives way. If one user has over half of those,
+//! 2. Then the class with the most bytes that are not pinned gives way. If one user has over half of those,
 //!    only its logs do.
 //! 3. Old messages go first, from the largest log of the largest user. Young ones follow, the oldest first.
 //!    A user with over a quarter of the class loses young messages before the others, except its newest ones.
-//! 4. Owed messages go last, unless they have grown to five eighths of the budget.
+//! 4. Pinned messages go last, unless they have grown to five eighths of the budget.
 //!
-//! [`PoolKind`] says what caches are, and which messages are old, young or owed.
+//! [`PoolKind`] says what caches are, and which messages are old, young or pinned.
 //!
 //! A log is in one pool with all its bytes, and belongs to one of its publishers, see [`takes_over`].
 
@@ -33,8 +33,8 @@ const CACHES_SHARE: usize = 16;
 /// A single log of young messages keeps one part in this many.
 const LOG_SHARE: usize = 4;
 
-/// A backlog scan marks at most half of a budget as owed. Later messages of the same logs may raise that to
-/// this many eighths.
+/// A backlog scan pins at most half of a budget. Later messages of the same logs may raise that to this many
+/// eighths.
 const OWED_EIGHTHS_MAX: usize = 5;
 
 /// The place of a log in the order of eviction. For its messages, the first one decides, and for an idle
@@ -43,7 +43,8 @@ const OWED_EIGHTHS_MAX: usize = 5;
 pub(super) enum PoolKind {
     /// It only repeats what is retained elsewhere, or is an idle topic without messages.
     Cache,
-    /// The message is past the burst time of its class, and a backlog scan has found that it is not owed.
+    /// The message is past the burst time of its class, and a backlog scan has found that no stored session
+    /// or group needs it.
     Old,
     /// The message is within the burst time of its class, or no backlog scan has looked at it yet.
     Young,
@@ -256,7 +257,7 @@ impl Pools {
         bytes_max: usize,
         superseded_before: impl Fn(ClassId) -> Time,
     ) -> Option<LogSlot> {
-        // Caches and owed logs each have a share of the budget, and give way first while they exceed it.
+        // Caches and pinned logs each have a share of the budget, and give way first while they exceed it.
         let shares =
             [(PoolKind::Cache, bytes_max / CACHES_SHARE), (PoolKind::Owed, bytes_max / 8 * OWED_EIGHTHS_MAX)];
         if let Some((kind, _)) = shares.into_iter().find(|(kind, share)| self.bytes_of(*kind) > *share) {
@@ -299,7 +300,7 @@ impl Pools {
         // Two or three users who flood together would otherwise push out the recent history of all others.
         let flooder = young.owners.largest().filter(|owner| bytes_of(*owner) > total / 4);
         // Its newest messages are spared, so that its subscribers lose nothing as long as they keep up (K1).
-        // The flooder usually has more than `spared_bytes`, unless owed messages take much of the budget.
+        // The flooder usually has more than `spared_bytes`, unless pinned messages take much of the budget.
         let spared_bytes =
             || bytes_max / LOG_SHARE / self.of_kind(PoolKind::Young).filter(|it| !it.logs.is_empty()).count();
         let of_flooder = flooder.and_then(|owner| {
@@ -309,7 +310,7 @@ impl Pools {
         of_flooder.or_else(|| young.by_age.first().map(|(_, slot)| *slot))
     }
 
-    /// The pools of a class whose logs are not owed, with the old ones first.
+    /// The pools of a class whose logs are not pinned, with the old ones first.
     fn unowed(&self, class: ClassId) -> impl Iterator<Item = &Pool> {
         [PoolKind::Old, PoolKind::Young]
             .into_iter()

@@ -7,8 +7,7 @@
 //! reads pages too if it is behind a cache, begins with the last value, or has to seek its start.
 //!
 //! The matching topics are found in one of two ways. If they are few, the ordered index of names lists them.
-//! Otherwise the filter is *wide*, and the index of blocks lists the topics that have messages after the
-//! cursor.
+//! Otherwise the index of blocks lists the topics that have messages after the cursor.
 
 use super::Logs;
 use super::blocks::{Block, BlockIndex};

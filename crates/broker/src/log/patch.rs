@@ -1,12 +1,12 @@
-//! Patches: small changes of a large record, stored as a second last value beside it.
+//! Patches: small changes of a large owned value, stored as a second last value beside it.
 //!
 //! ```text
-//!  tag of the changed record (8 bytes) │ tag of its base (8) │ pieces
+//!  tag of the changed value (8 bytes) │ tag of its base (8) │ pieces
 //! ```
 //!
-//! A patch has all changes since its *base*, which is the record as it was last written whole. It *applies*
-//! while the stored record has the tag of that base, and is *stale* afterwards. The two values are one
-//! record: its tag is that of the patch if that applies.
+//! A patch has all changes since its base, which is the owned value as it was last written whole. It applies
+//! while the stored value has the tag of that base, and is stale afterwards. The two count as one value,
+//! whose tag is that of the patch if that applies.
 
 use foldhash::fast::FixedState;
 use multibeam_model::class::{PATCH_SUFFIX, SESSION_SUFFIX};
@@ -14,10 +14,10 @@ use serde::{Deserialize, Serialize};
 use smol_str::{SmolStr, format_smolstr};
 use std::collections::HashMap;
 
-/// A smaller record is always written whole, because a second value would cost more than it saves.
+/// A smaller value is always written whole, because a second value would cost more than it saves.
 pub(crate) const BASE_BYTES_MIN: usize = 1024;
 
-/// A patch has at most this part of the size of its base. Beyond that, the record is written whole.
+/// A patch has at most this part of the size of its base. Beyond that, the owned value is written whole.
 const PATCH_PART: usize = 4;
 
 const TAG_BYTES: usize = 8;
@@ -34,22 +34,23 @@ struct Piece<'a> {
     len: usize,
 }
 
-/// The topic of the patch of a record, if its kind has patches.
+/// The topic of the patch of an owned value, if its kind has patches.
 pub(crate) fn patch_topic(record_topic: &str) -> Option<SmolStr> {
     record_topic.strip_suffix(SESSION_SUFFIX).map(|key| format_smolstr!("{key}{PATCH_SUFFIX}"))
 }
 
-/// The topic of the record that a patch belongs to. `None` for any other internal topic.
+/// The topic of the owned value that a patch belongs to. `None` for any other internal topic.
 pub(crate) fn record_topic(patch_topic: &str) -> Option<SmolStr> {
     patch_topic.strip_suffix(PATCH_SUFFIX).map(|key| format_smolstr!("{key}{SESSION_SUFFIX}"))
 }
 
-/// The memory for the copy of a base, for a part of a record that has this size. A record has two such parts.
+/// The memory for the copy of a base, for a part of an owned value that has this size. An owned value has two
+/// such parts.
 pub const fn base_bytes(part_bytes: usize) -> usize {
     if part_bytes < BASE_BYTES_MIN / 2 { 0 } else { part_bytes }
 }
 
-/// Whether two records or patches are of the same version.
+/// Whether two owned values or patches are of the same version.
 pub(crate) fn has_same_tag(first: &[u8], second: &[u8]) -> bool {
     first.first_chunk::<TAG_BYTES>().is_some_and(|tag| second.starts_with(tag))
 }
@@ -58,8 +59,8 @@ pub(crate) fn applies(patch: &[u8], base: &[u8]) -> bool {
     patch.get(TAG_BYTES..).is_some_and(|rest| has_same_tag(rest, base))
 }
 
-/// The patch that turns `base` into `record`, if that is worth having. The record is then no larger than the
-/// two together.
+/// The patch that turns `base` into `record`, if that is worth having. The owned value is then no larger than
+/// the two together.
 pub(crate) fn make(base: &[u8], record: &[u8]) -> Option<Vec<u8>> {
     let (tag, changed) = record.split_first_chunk::<TAG_BYTES>()?;
     let mut patch = [*tag, *base.first_chunk()?].concat();
@@ -85,7 +86,7 @@ fn pieces<'a>(base: &[u8], mut rest: &'a [u8]) -> Vec<Piece<'a>> {
     pieces
 }
 
-/// The changed record. `None` if the patch is stale or invalid.
+/// The changed value. `None` if the patch is stale or invalid.
 pub(crate) fn apply(base: &[u8], patch: &[u8]) -> Option<Vec<u8>> {
     let (tags, pieces) = patch.split_at_checked(2 * TAG_BYTES).filter(|_| applies(patch, base))?;
     let mut record = tags[..TAG_BYTES].to_vec();

@@ -26,7 +26,7 @@ pub(crate) struct Removals {
 #[derive(Debug, Default)]
 struct Ahead {
     copied_to: Position,
-    /// The head and the name of each topic.
+    /// The end offset and the name of each topic.
     named: BTreeSet<(Offset, SmolStr)>,
     unnamed_to: Offset,
 }
@@ -34,7 +34,7 @@ struct Ahead {
 /// What a parent has removed in the range of a chunk since its copy has begun.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Removed {
-    /// The head and the name of each topic.
+    /// The end offset and the name of each topic.
     pub(crate) named: Vec<(Offset, SmolStr)>,
     /// Up to here, any other topic may lack messages too.
     pub(crate) unnamed_to: Offset,

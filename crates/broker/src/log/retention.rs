@@ -1,9 +1,9 @@
 //! Retention: evicts messages by the limits of their topic and by age, and keeps the charge for each log up
 //! to date.
 //!
-//! A message is *young* for the burst time of its class. A log has a *surplus* if it exceeds the limits for
-//! the number or the bytes, which only young messages may do. A message is *spent* if it is not young any
-//! more, and has QoS 0 or has outlived its time to live.
+//! A log has a surplus if it exceeds the limits for the number or the bytes, which only messages within the
+//! burst time of their class may do. After that time, a message expires if it has QoS 0 or has outlived its
+//! time to live.
 
 use super::idle::Kept;
 use super::limits::Limits;
@@ -80,7 +80,7 @@ impl Logs {
         }
     }
 
-    /// Applies `change` to a log, and returns its result. Every change of the messages or marks of a log has
+    /// Applies `change` to a log, and returns its result. Every change of the messages or pins of a log has
     /// to go through here, because this updates what depends on them: the totals, the pools, the loss
     /// trackers, the owner and the timer.
     pub(super) fn change<T>(
@@ -149,8 +149,8 @@ impl Logs {
         self.expiry.insert((tick, slot));
     }
 
-    /// Evicts messages that exceed the age limit of their class or are spent, surplus that is not young any
-    /// more, and values whose time to live is over. The work of one call is bounded, and
+    /// Evicts messages that exceed the age limit of their class or have expired, surplus that is not young
+    /// any more, and values whose time to live is over. The work of one call is bounded, and
     /// [`Logs::next_expiry`] stays in the past while some is left. This also continues what a change of the
     /// classes has left to do.
     pub fn expire(&mut self, now: Time) {
@@ -252,6 +252,6 @@ fn make_room(topic_log: &mut TopicLog, limits: &Limits<'_>, added: usize, now: T
 /// it stays cheap.
 #[inline(never)]
 fn evict_first(topic_log: &mut TopicLog, limits: &Limits<'_>, now: Time) -> bool {
-    // A subscriber that misses a spent message gets a gap with the reason `Expired`, which is no loss.
+    // A subscriber that misses an expired message gets a gap with the reason `Expired`, which is no loss.
     if limits.is_first_spent(topic_log, now) { topic_log.evict_spent() } else { topic_log.evict() }
 }

@@ -84,8 +84,8 @@ impl Search<'_> {
         Walked::Complete
     }
 
-    /// Examines the messages of a wide filter back to an offset, block by block. It stops early when the
-    /// start is found or the step is used up. A filter is *wide* if it matches too many topics to list them.
+    /// Examines the messages of a filter that matches too many topics to list them. It goes back to an
+    /// offset, block by block, and stops early when the start is found or the step is used up.
     fn scan(&mut self, name: &TopicLogName, after: Offset) {
         let logs = self.logs;
         let mut entries =

@@ -11,8 +11,8 @@
 //! a third of it, the others are moved to its start. So a log with one segment does not allocate after
 //! warm-up.
 //!
-//! A *large* message, which does not fit into a frame, has a segment of its own. Its frame has no body, and
-//! the segment refers to the shared one instead.
+//! A message that is too large for a frame has a segment of its own. Its frame has no body, and the segment
+//! refers to the shared one instead.
 
 use multibeam_model::Time;
 use multibeam_model::body::SharedBody;

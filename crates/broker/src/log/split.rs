@@ -3,7 +3,7 @@
 //! While a plan is pending, a topic that moves has a log in its parent and one in its child, possibly on the
 //! same shard. Its name alone finds the parent's log before the switch, and the child's from then on.
 //!
-//! A log has *departed* if its partition no longer has its topic: because the topic has moved, or because the
+//! A log has departed if its partition no longer has its topic: because the topic has moved, or because the
 //! plan of that partition was dropped. There may be a million of them, so a scan removes them over several
 //! turns. Until then, pages and snapshots treat the log of a moved topic as if it were gone. Its messages are
 //! no loss for the parent, because the child has them (G2).

@@ -3,10 +3,10 @@
 //!
 //! A child is often on another shard than its parent. Its shard asks the node for more memory, but gets only
 //! what the other shards give back, and those never give back their own halves. The shard of a parent loses
-//! part of its limit in turn, and with it the room for the messages that are owed there.
+//! part of its limit in turn, and with it the room for the unacknowledged messages there.
 //!
-//! So each shard keeps *floors* for its limits, whatever the node grants. What it stores beyond the grant
-//! remains part of the [loan](super::loan). The floors fall as the messages age and as values are deleted,
+//! So each shard keeps temporary limits of its own, whatever the node grants. What it stores beyond the grant
+//! remains part of the [loan](super::loan). These limits fall as the messages age and as values are deleted,
 //! and end once the node can grant that much.
 
 use super::Logs;
@@ -17,8 +17,8 @@ use multibeam_model::Time;
 use std::time::Duration;
 use tracing::debug;
 
-/// The time between two reviews of the floors. Each one is also a turn, after which the shard borrows what
-/// other shards have given back.
+/// The time between two reviews of the temporary limits. Each one is also a turn, after which the shard
+/// borrows what other shards have given back.
 const REVIEW_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The same while the clients of the node need the memory.
@@ -27,8 +27,8 @@ const URGENT_INTERVAL: Duration = Duration::from_millis(10);
 /// A review evicts at most one part in this many of what is stored, which bounds its time.
 const STEP_PART: usize = 256;
 
-/// A backlog scan protects owed messages up to half of a limit, so a floor is this many times what it
-/// protects.
+/// A backlog scan protects unacknowledged messages up to half of a limit, so a temporary limit is this many
+/// times what it protects.
 const ROOM_FACTOR: usize = 2;
 
 /// See the module's documentation.
@@ -45,7 +45,8 @@ pub(super) struct TemporaryLimit {
     evictions: u64,
 }
 
-/// The floor of a budget for last values. Those can't be evicted, so it only falls with what is stored.
+/// The temporary limit of a budget for last values. Those can't be evicted, so it only falls with what is
+/// stored.
 #[derive(Clone, Copy, Debug)]
 struct ValuesFloor {
     bytes: usize,
@@ -62,8 +63,8 @@ impl ValuesFloor {
         Self { bytes, limit_before: limit, used_before: used }
     }
 
-    /// Lowers the floor to what the shard needs now. A shard that has dropped as much as it has gained
-    /// returns to its former limit, so a split on one shard does not raise the configured budget.
+    /// Lowers the temporary limit to what the shard needs now. A shard that has dropped as much as it has
+    /// gained returns to its former limit, so a split on one shard does not raise the configured budget.
     fn follow(&mut self, used: usize) {
         let wanted = with_headroom(used);
         let earned = self.limit_before.saturating_add(wanted).saturating_sub(with_headroom(self.used_before));
@@ -86,10 +87,10 @@ impl TemporaryLimit {
     }
 }
 
-/// What asks for a floor to be lowered.
+/// What asks for a temporary limit to be lowered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Pressure {
-    /// Nothing does, so the floor only follows what is stored.
+    /// Nothing does, so the temporary limit only follows what is stored.
     None,
     /// New messages displace old ones. They may displace a few more.
     Traffic,
@@ -98,7 +99,7 @@ enum Pressure {
 }
 
 impl Pressure {
-    /// The floor that a budget may keep. `granted` is the limit that the node has given it.
+    /// The temporary limit that a budget may keep. `granted` is the limit that the node has given it.
     fn floor_of(self, pools: &Pools, granted: usize) -> usize {
         let used = pools.bytes();
         let lowered = used - used.div_ceil(STEP_PART);
@@ -139,7 +140,8 @@ impl Logs {
 
     fn overdrawn_in(&self, temporary_limit: &TemporaryLimit) -> StoredBytes {
         let granted = temporary_limit.granted;
-        // A replica may have more values than its limit without any split. That is no temporary limit.
+        // A replica may have more values than its limit without any split. The temporary limit does not cover
+        // those.
         let if_raised = |granted, floor| if floor > granted { granted } else { usize::MAX };
         StoredBytes {
             messages: self.pools.bytes().saturating_sub(granted.messages),
@@ -150,7 +152,7 @@ impl Logs {
     }
 
     /// Called at a switch. The shard keeps its present limits, and adds room for its children. All their
-    /// messages may be owed.
+    /// messages may be unacknowledged.
     pub(super) fn begin_temporary_limit(&mut self) {
         let [used, needed] = [self.used(), self.needed()];
         self.temporary_limit = Some(TemporaryLimit {
@@ -165,7 +167,7 @@ impl Logs {
         self.apply_floors();
     }
 
-    /// Raises the floors to what is stored, because the children may have grown since the switch.
+    /// Raises the temporary limits to what is stored, because the children may have grown since the switch.
     pub(super) fn cover_repayment(&mut self) {
         if let Some(temporary_limit) = &mut self.temporary_limit {
             temporary_limit.messages_floor = temporary_limit.messages_floor.max(self.pools.bytes());
@@ -185,7 +187,7 @@ impl Logs {
         Wake::at(self.temporary_limit.as_ref().map(|temporary_limit| temporary_limit.review_at))
     }
 
-    /// Lowers the floors if a review is due, and ends the temporary limit once it is not needed any more.
+    /// Lowers the temporary limits if a review is due, and ends them once they are not needed any more.
     pub(super) fn review_temporary_limit(&mut self, now: Time) {
         let Some(mut temporary_limit) =
             self.temporary_limit.take_if(|temporary_limit| temporary_limit.review_at <= now)
@@ -231,7 +233,7 @@ impl Logs {
         self.temporary_limit.iter_mut().for_each(|temporary_limit| temporary_limit.evictions = evictions);
     }
 
-    /// Takes the unused room from a budget that is overdrawn while the loan is short.
+    /// Takes the unused room from a budget that exceeds its grant while the loan is short.
     fn stop_growth_if_short(&mut self) {
         if self.temporary_limit.is_none() || !self.is_loan_short() {
             return;

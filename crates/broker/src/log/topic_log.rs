@@ -1,8 +1,8 @@
 //! Topic log: recent messages of one topic, or of one filter in one partition, on one shard.
 //!
-//! The home shard of the partition has the original log. Other shards are *readers* of it: they keep a copy
-//! of the latest messages for their own subscribers. If a reader or subscriber is too slow, messages are
-//! evicted before it gets them, which the `prev` of the next message shows.
+//! The home shard of the partition has the original log. Other shards are readers of it: they keep a copy of
+//! the latest messages for their own subscribers. If a reader or subscriber is too slow, messages are evicted
+//! before it gets them, which the `prev` of the next message shows.
 //!
 //! ```text
 //!        start        first_index              next_index
@@ -15,8 +15,8 @@
 //! which all their subscribers share, see [`super::limits`]. They read earlier ones from the topics, see
 //! [`super::pages`].
 //!
-//! A message has an *offset* in its partition, which is the same on all nodes, and an *index*, which counts
-//! the messages of this log on this shard. The offsets of a topic are not consecutive, so each message has a
+//! A message has an offset in its partition, which is the same on all nodes, and an index, which counts the
+//! messages of this log on this shard. The offsets of a topic are not consecutive, so each message has a
 //! `prev`: the offset of the one before it.
 
 mod reader;
@@ -76,8 +76,7 @@ pub enum Source {
     Replica,
     /// This is a copy on another shard of the node.
     HomeShard,
-    /// This is a *proxied* log: a copy on the home shard of a node without a replica, which follows another
-    /// node.
+    /// This is a copy on the home shard of a proxy, which follows a log of another node.
     Upstream,
 }
 
@@ -244,8 +243,8 @@ impl TopicLog {
             self.overflow_to = state.start;
             self.uncertain_to = state.uncertain_to;
         }
-        // A reply must not take the head back. It may come from another replica that is behind the former
-        // one.
+        // A reply must not take the end offset back. It may come from another replica that is behind the
+        // former one.
         if state.head > self.head || self.head == Offset(0) {
             self.head = state.head;
             self.head_prev = state.head_prev;
@@ -353,7 +352,7 @@ impl TopicLog {
         assert_eq!(position.generation, self.generation, "{position} in another generation");
         assert!(self.last_offset() <= prev, "{} out of order", self.text);
         assert!(prev < position.offset, "{} out of order", self.text);
-        // A new copy knows the head from its state, and then receives the messages up to there.
+        // A new copy knows the end offset from its state, and then receives the messages up to there.
         if position.offset > self.head {
             self.head = position.offset;
             self.head_prev = prev;
@@ -400,8 +399,8 @@ impl TopicLog {
     pub(crate) fn evict(&mut self) -> bool {
         let has_evicted = self.evict_spent();
         if has_evicted {
-            // Unlike a spent message, this one was still expected, so a subscriber that has not got it has
-            // lost it.
+            // Unlike a message that expires by its QoS or time to live, this one was still expected, so a
+            // subscriber that has not got it has lost it.
             self.overflow_to = self.overflow_to.max(self.start);
         }
         has_evicted
@@ -539,8 +538,8 @@ impl TopicLog {
         self.frames().map_or(0, Frames::len)
     }
 
-    /// Whether the log may have a message in a block, or has its head there. It does not read the messages,
-    /// which saves a cache miss.
+    /// Whether the log may have a message in a block, or has its end offset there. It does not read the
+    /// messages, which saves a cache miss.
     pub(super) fn needs_block(&self, block: Block) -> bool {
         self.start < block.end().min(self.head) || Block::of(self.head) == block
     }
@@ -553,7 +552,7 @@ impl TopicLog {
         Position { generation: self.generation, offset }
     }
 
-    /// The position before the last message; the head if there is none.
+    /// The position before the last message; the end offset if there is none.
     pub(crate) fn before_last(&self) -> Position {
         self.position(if self.head > self.start { self.head_prev } else { self.head })
     }

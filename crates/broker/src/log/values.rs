@@ -255,15 +255,15 @@ impl Values {
         Some(&self.partitions.get(&partition)?.by_topic.get(topic.as_bytes())?.value)
     }
 
-    /// The body of a record with its patch, if it has one that applies.
+    /// The body of an owned value with its patch, if it has one that applies.
     pub fn patched(&self, record: &Value) -> Option<Vec<u8>> {
         let topic =
             (record.body().len() >= patch::BASE_BYTES_MIN).then(|| patch::patch_topic(record.topic()))??;
         patch::apply(record.body(), self.get(self.classes.partition_of(&topic), &topic)?.body())
     }
 
-    /// Whether a write of a record is no larger than the stored one with its patch. The patch has paid for
-    /// that growth, and is deleted next.
+    /// Whether a write of an owned value is no larger than the stored one with its patch. The patch has paid
+    /// for that growth, and is deleted next.
     #[cold]
     pub(crate) fn admits_in_place_of_patch(&self, partition: PartitionId, entry: &Entry) -> bool {
         let record = self.get(partition, &entry.topic).filter(|_| is_internal(&entry.topic));

@@ -2,8 +2,8 @@
 //!
 //! A message that is published late can arrive after the message that should have followed it. To prevent
 //! that, both carry a mark in a header, with the same key and with the time of the state that they describe.
-//! The leader of the partition refuses a *supersedable* message if the same sender has already published a
-//! *superseding* one with a later time to that topic, see `partition/conditions.rs`.
+//! The leader of the partition refuses a message with [`SUPERSEDABLE_HEADER`] if the same sender has already
+//! published one with [`SUPERSEDING_HEADER`] and a later time to that topic, see `partition/conditions.rs`.
 //!
 //! The names of the two headers come from their first user. They are stored in messages and sent between
 //! nodes, so they cannot change.

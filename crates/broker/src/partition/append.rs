@@ -1,12 +1,9 @@
 //! Appends the waiting publishes of a partition to the tail of its leader, or refuses them.
 //!
-//! The *tail* has the entries that are not committed yet. An appended message can still be lost with its
-//! leader, so nothing that clients can notice changes here. That happens in `commit`.
+//! An appended message can still be lost with its leader, so nothing that clients can notice changes here.
+//! That happens in `commit`.
 //!
 //! Publishes are taken strictly in order: while the first one is deferred, all later ones wait.
-//!
-//! A *trim* is a statement in the log of a partition on disk of which old messages are no longer retained. A
-//! *last value* is a message that is also kept as the present value of its topic.
 
 use super::conditions::{ConditionMet, NO_VALUE};
 use super::dedup::Verdict;
@@ -203,8 +200,8 @@ impl Partitions<'_> {
         if !entry.properties.headers.is_empty() {
             self.check_obsolete(id, &entry)?;
         }
-        // A conditional write states the *tag*, which is the first eight bytes, that the present value of its
-        // topic must have. Applying the condition may also reserve or release the topic.
+        // A conditional write states the tag (the first eight bytes) that the present value of its topic must
+        // have. Applying the condition may also reserve or release the topic.
         let expected_tag = if entry.properties.is_last_value { entry.expected_tag() } else { None };
         if let Some(expected_tag) = expected_tag {
             match self.apply_condition(id, &entry, expected_tag, now)? {
@@ -274,8 +271,8 @@ impl Partitions<'_> {
             Verdict::Fresh => match in_tail {
                 InTail::Absent => Ok(EarlierAttempt::NotStored),
                 InTail::At(offset) => Ok(EarlierAttempt::Stored(offset)),
-                // A publisher at QoS 2 takes `NumberReused` as authentication method that the first attempt
-                // is stored, but that one is not committed yet.
+                // A publisher at QoS 2 takes `NumberReused` as proof that the first attempt is stored, but
+                // that one is not committed yet.
                 InTail::Reused if entry.is_exactly_once() => Err(ErrorCode::Offline),
                 InTail::Reused => Err(ErrorCode::NumberReused),
                 InTail::Passed => Err(ErrorCode::NumberPassed),

@@ -2,7 +2,6 @@
 //!
 //! The hard part is what a chunk does not contain. The leader may have evicted messages, or whole topics,
 //! that this replica has missed. Their subscribers must get a gap, and those of all other topics should not.
-//! The *head* of a topic is the offset of its last message.
 
 use super::Partitions;
 use super::snapshot::log_chunk;
@@ -146,7 +145,7 @@ impl Partitions<'_> {
         topics.chain(self.logs.filters_of_partition(id)).collect()
     }
 
-    /// Applies the marks and the values of a chunk, and records up to where the topics that have no log here
+    /// Applies the pins and the values of a chunk, and records up to where the topics that have no log here
     /// may have had messages.
     pub(crate) fn end_chunk(&mut self, id: PartitionId, chunk: &SnapshotChunk) {
         let partition = self.state.partition_mut(id);
@@ -158,8 +157,8 @@ impl Partitions<'_> {
             // such entries, and not messages that they lack.
             partition.last_trim_run = trims.last_run.up_to(chunk.to);
         }
-        // The marks keep the messages that are owed to a session or a group from being evicted first, before
-        // this node has found out for itself which those are.
+        // The retention pins keep the messages that a session or a group has not acknowledged from being
+        // evicted first, before this node has found out for itself which those are.
         for Retained { offset, entry, .. } in &chunk.retained {
             if chunk.owed.binary_search(offset).is_ok()
                 && let Some(slot) = self.logs.find_topic_in(id, &entry.topic)

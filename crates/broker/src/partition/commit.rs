@@ -34,7 +34,7 @@ use tracing::debug;
 const OVERDUE_RETRY: Duration = Duration::from_millis(100);
 
 /// Partitions whose leadership is handed over at the same time. Publishes to them wait until all nodes have
-/// the new record.
+/// the new partition state.
 const HAND_OVERS_MAX: usize = 16;
 
 /// Whether a partition needs the next turn at once, see [`Partitions::end_commits`].
@@ -98,8 +98,8 @@ impl Partitions<'_> {
             }
             Committed::Relabelled(start) => {
                 debug!(partition = %id, %start, "keeping the committed state in a new generation");
-                // A relabelled partition keeps its last values. In memory it also keeps its logs, and what it
-                // knows of their gaps.
+                // A partition whose log continues in a new generation keeps its last values. In memory it
+                // also keeps its logs, and what it knows of their gaps.
                 if partition.replication.is_on_disk() {
                     partition.applied_snapshot = AppliedSnapshot::default();
                 }
@@ -203,8 +203,8 @@ impl Partitions<'_> {
             self.logs.charge_if_idle(slot);
             return false;
         }
-        // Subscribers get a gap if `prev` is after the head. A snapshot may have left out messages of any
-        // topic up to `uncertain_to`, so a message without a stated predecessor has to assume the worst.
+        // Subscribers get a gap if `prev` is after the end offset. A snapshot may have left out messages of
+        // any topic up to `uncertain_to`, so a message without a stated predecessor has to assume the worst.
         let uncertain_to = self.state.partition(log.partition).applied_snapshot.uncertain_to;
         let prev = prev.unwrap_or(uncertain_to).max(head.offset);
         let position = Position { offset, ..head };
@@ -288,7 +288,7 @@ impl Partitions<'_> {
         self.send_proposals();
     }
 
-    /// Sends proposed changes of partition records to the runtime thread. They are made again if they get
+    /// Sends proposed changes of partition states to the runtime thread. They are made again if they get
     /// lost. Also tells it of slow replicas. What does not fit into the ring waits for a later turn.
     fn send_proposals(&mut self) {
         let runtime = self.turn.setup.runtime_thread();
@@ -296,7 +296,7 @@ impl Partitions<'_> {
             let proposals = std::mem::take(&mut self.state.proposals);
             self.outbox.send_to_runtime(RuntimeCommand::Propose(proposals.into()));
         }
-        // The slot is taken before the event, which would be lost if the ring were full.
+        // The slot is taken before the event is, because that would be lost if the ring were full.
         while self.state.slow_replicas.has_event()
             && self.outbox.quotas_mut().take(runtime)
             && let Some((replica, until)) = self.state.slow_replicas.poll_event()
@@ -326,8 +326,9 @@ impl PartitionsState {
         !self.commit_queue.is_empty()
     }
 
-    /// Queues the change of its record that a leader wants now, if any, for [`Partitions::send_proposals`]. A
-    /// replica on disk that the record has no use for queues its request to leave instead.
+    /// Queues the change of its partition state that a leader wants now, if any, for
+    /// [`Partitions::send_proposals`]. A replica on disk that the partition state has no use for queues its
+    /// request to leave instead.
     #[inline]
     fn collect_proposal(&mut self, id: PartitionId, now: Time) {
         let may_hand_over = self.handing_over.len() < HAND_OVERS_MAX;

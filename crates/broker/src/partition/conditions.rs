@@ -2,7 +2,7 @@
 //!
 //! Each of these publishes is refused with `VALUE_CHANGED` in one case:
 //!
-//! * The write of a record, if the value has another tag than expected. The *tag* of a value is its first
+//! * The write of an owned value, if the value has another tag than expected. The tag of a value is its first
 //!   eight bytes, or those of its [`patch`].
 //! * The deletion of a patch that applies.
 //! * The reservation of a topic, if the topic has a value or a later holder.
@@ -12,8 +12,8 @@
 //! `VALUE_CHANGED` is final for the publisher. An entry in the tail may still be lost with its leader, so a
 //! publish that fails only because of such an entry usually gets `OFFLINE` instead, and is repeated.
 //!
-//! A *reservation* marks a topic without a value as taken by a *holder*. Only the leader keeps it, in memory.
-//! A holder that loses its reservation is *displaced*, and is told so.
+//! A reservation gives a topic without a value to one holder. Only the leader keeps it, in memory. A holder
+//! that loses its reservation is told so.
 
 use super::Partitions;
 use crate::console::topic_for_log;

@@ -3,8 +3,8 @@
 //! Producers give their messages increasing sequence numbers. A higher number than the last stored one is
 //! new, and a remembered one is a duplicate. Any other recent number was overtaken by a later one and will
 //! never be stored, because a producer's messages must stay in order. A hash of the content detects a
-//! producer that reuses a number for a different message. The exception is the *unordered* producer of an
-//! MQTT session at QoS 2, for which every number is new unless it is remembered.
+//! producer that reuses a number for a different message. The exception is the unordered producer of an MQTT
+//! session at QoS 2, for which every number is new unless it is remembered.
 //!
 //! An idempotency key stands for a producer too. It has few messages and has to last for a stated time,
 //! whereas a connection has many, of which only the latest matter. So the two kinds have separate tables and

@@ -2,10 +2,10 @@
 //! the links to other replicas.
 //!
 //! A partition is ordered, so a publish waits for everything that has entered it before. The publish queue
-//! therefore admits only one *quantum* of a user's expensive messages at a time, in all partitions together.
-//! The rest waits here, in order, and other users overtake it (P11). A message is expensive if it goes to the
-//! disk, is large, or is one of the copies for several keys. A cheap message only waits here to stay in order
-//! with earlier ones of its user in the same partition.
+//! therefore admits only a limited amount, one quantum, of a user's expensive messages at a time, in all
+//! partitions together. The rest waits here, in order, and other users overtake it (P11). A message is
+//! expensive if it goes to the disk, is large, or is one of the copies for several keys. A cheap message only
+//! waits here to stay in order with earlier ones of its user in the same partition.
 //!
 //! Results usually make room for the next messages. If there are none for some time, the user gets a new
 //! quantum anyway, so that a partition without a leader or a disk with slow syncs does not stop it. That time

@@ -76,7 +76,7 @@ impl Repair {
         let mut last_offsets = BTreeMap::new();
         let mut surviving = Vec::new();
         for (offset, message) in self.surviving.range(..=lost_to) {
-            // A message must not skip one that another replica has contributed. Otherwise a compaction could
+            // A message must not skip one that another replica has contributed. Otherwise compaction could
             // take the later message for the first of its topic, and remove both when that message expires.
             let last_of_topic = last_offsets.insert(&message.entry.topic, *offset).unwrap_or_default();
             surviving.push(Retained { prev: message.prev.max(last_of_topic), ..message.clone() });
@@ -121,7 +121,7 @@ impl Partitions<'_> {
             return;
         }
         repair.next_request = now + RETRY;
-        // Only a record of the block's generation says which replicas have the same messages.
+        // Only a partition state of the block's generation says which replicas have the same messages.
         let Some(record) = routes.record(partition).filter(|record| record.generation == damage.generation)
         else {
             return;

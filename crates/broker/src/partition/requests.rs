@@ -1,14 +1,12 @@
 //! Requests to publish: takes the messages of clients, other shards and other nodes, and returns their
 //! results.
 //!
-//! A [`PublishRequest`] has one message, or one for each of its keys. Its shard has reserved a *reply slot*
-//! for it in the ring from this shard, so the results can always be sent. Those slots are few, so a request
-//! that takes long frees its slot early, and its results then come *late*: they wait here until the ring has
-//! capacity.
+//! A [`PublishRequest`] has one message, or one for each of its keys. Its shard has reserved a reply slot for
+//! it in the ring from this shard, so the results can always be sent. Those slots are few, so a request that
+//! takes long frees its slot early, and its results then wait here until the ring has capacity.
 //!
-//! A publish is *expensive* if it goes to the disk, is large, or has several keys. The *publish queue* lets
-//! only a limited amount, a *quantum*, of a user's expensive publishes into the partitions at a time, and
-//! queues the rest.
+//! Publishes that go to the disk, are large, or have several keys are expensive. The publish queue lets only
+//! a limited amount of those of one user into the partitions at a time, and queues the rest.
 
 use super::publish_queue::Entering;
 use super::state::{self, EndedPublish, Partition};

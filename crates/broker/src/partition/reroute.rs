@@ -5,7 +5,7 @@
 //! A client's next publish could therefore reach the child while an earlier one still waits in the parent, or
 //! is in the ring to it. The child would then refuse the earlier one, because its sequence number has passed.
 //!
-//! So each shard *holds* the publishes for parents and children until the node has passed a [`Barrier`]:
+//! So each shard holds the publishes for parents and children until the node has passed a [`Barrier`]:
 //!
 //! ```text
 //!  switch        takes the publishes out of its parents, and sends each shard a marker
@@ -15,7 +15,7 @@
 //!  all batches   has all earlier publishes for its partitions, and lets them enter before the later ones
 //! ```
 //!
-//! Each held publish names its *source*, the partition that it was routed to. A child has a higher class id
+//! Each held publish names the partition that it was routed to as its source. A child has a higher class id
 //! than its parent, so sorting by the source restores the order. That also holds if the next switch comes
 //! before the barrier is passed, in which case the barrier simply begins again. A set that begins empty takes
 //! publishes from unrelated sources, which [`merge`] puts in order.
@@ -121,7 +121,7 @@ impl Rerouting {
         self.cheap_bytes
     }
 
-    /// Whether publishes wait for other shards, or for the results that those owe.
+    /// Whether publishes wait for other shards, or for the results that those have to send.
     pub(super) fn awaits_shards(&self) -> bool {
         !self.held.is_empty() || !self.tickets.is_empty()
     }

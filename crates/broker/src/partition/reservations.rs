@@ -1,12 +1,12 @@
 //! [`Reservations`]: lets one holder in the cluster use a topic that has no last value, without storing
 //! anything.
 //!
-//! MQTT reserves the topic of a session that needs no record. A [`Request`] is a conditional publish that
-//! would change nothing. Only the leader of the partition keeps the result, in its memory, so the holders
-//! have to repeat their requests to each new leader.
+//! MQTT reserves the topic of a session that needs no owned value. A [`Request`] is a conditional publish
+//! that would change nothing. Only the leader of the partition keeps the result, in its memory, so the
+//! holders have to repeat their requests to each new leader.
 //!
-//! A holder is *displaced* by a later one, and by the first value of its topic. The leader's shard then has
-//! to tell it.
+//! A holder loses its reservation to a later one, and to the first value of its topic. The leader's shard
+//! then has to tell it.
 
 use multibeam_model::entry::condition;
 use multibeam_model::identity::UserId;

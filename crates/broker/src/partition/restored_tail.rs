@@ -19,7 +19,7 @@ const WAIT_MAX: Duration = Duration::from_secs(2);
 pub(super) struct RestoredTail {
     /// The offset of the last of them.
     end: Offset,
-    /// `None` until the record of the partition lists this process as in sync.
+    /// `None` until the partition state lists this process as in sync.
     deadline: Option<Time>,
 }
 

@@ -73,7 +73,7 @@ struct ChunkMessages {
 /// What one chunk says of the topics in memory that have lost messages.
 struct ChunkStarts {
     starts: Vec<TopicStart>,
-    /// The topics without any message, each with its head.
+    /// The topics without any message, each with its end offset.
     emptied: Vec<(String, Offset)>,
 }
 
@@ -111,8 +111,8 @@ impl PartitionsState {
 
 impl Partitions<'_> {
     /// The chunk for a node that begins after an offset, unless a limit or the disk delays it. The partition
-    /// is then woken again later. A chunk is *urgent* if commits wait for it, and the rate limit delays it
-    /// only until the next turn.
+    /// is then woken again later. If commits wait for the chunk, the rate limit delays it only until the next
+    /// turn.
     pub(super) fn next_chunk(
         &mut self,
         id: PartitionId,
@@ -299,8 +299,7 @@ impl Partitions<'_> {
     }
 
     /// The chunk that stands for the messages on disk, up to the commit offset, when the log of a partition
-    /// is *relabelled*: it continues in a new generation (D19). It has no messages, so readers get them from
-    /// the store.
+    /// continues in a new generation (D19). It has no messages, so readers get them from the store.
     pub(crate) fn relabelled_chunk(&self, id: PartitionId, to: Offset) -> SnapshotChunk {
         let time_ms = self.state.partition(id).times.last_ms();
         SnapshotChunk { to, evicted_to: to, time_ms, ..SnapshotChunk::default() }

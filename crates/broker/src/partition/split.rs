@@ -15,8 +15,9 @@
 //! | `children` | gives the pieces to the children, and confirms them |
 //!
 //! The leader of a parent seals it once all in-sync replicas have reported its last offset, see
-//! `replication::leader::seal`. At the switch nothing has to be done here: the children get records, and go
-//! on with what they have. `docs/internals/replication.md` says why that is safe.
+//! `leader::seal` in the crate `replication`. At the switch nothing has to be done here: the children get
+//! their partition states, and go on with what they have. `docs/internals/replication.md` says why that is
+//! safe.
 
 mod children;
 mod divide;

@@ -7,8 +7,7 @@
 //!             └─ another node leads ──► send it there ──► PUBLISHED ─┘
 //! ```
 //!
-//! The *tail* has the entries that are not committed yet. After a leader change, all unanswered publishes go
-//! through these steps again, marked as retries.
+//! After a leader change, all unanswered publishes go through these steps again, marked as retries.
 
 use super::dedup::History;
 use super::publish_queue::Charge;
@@ -163,7 +162,7 @@ pub(super) struct AppliedSnapshot {
     pub(super) began: Offset,
     /// End of the last chunk.
     pub(super) to: Offset,
-    /// From the last chunk: the highest head, up to `to`, of the topics that the leader has evicted.
+    /// From the last chunk: the highest end offset, up to `to`, of the topics that the leader has evicted.
     pub(super) evicted_to: Offset,
     /// The leader may have evicted topics between two chunks. For a topic without a message since then, the
     /// next message reports a gap up to here.
@@ -215,8 +214,8 @@ pub(super) struct Partition {
     pub(super) paused_until: Option<Time>,
     /// Nothing is forwarded while the leader pauses for a seal, because it could not hold this node back.
     pub(super) is_switch_near: bool,
-    /// The commit offset that this leader of a parent has last announced for the present record, and whether
-    /// it had answered all publishes then.
+    /// The commit offset that this leader of a parent has last announced for the present partition state, and
+    /// whether it had answered all publishes then.
     announced: Option<(Offset, bool)>,
     /// When the shard has to check it again.
     pub(super) timer: Option<Time>,
@@ -253,10 +252,10 @@ impl Partition {
         }
     }
 
-    /// Applies the record of the partition from new metadata. `id` is only for the log. This node may begin
-    /// or cease to lead, and may become a proxy. If the leader changes, all unanswered publishes start again.
+    /// Applies the partition state from new metadata. `id` is only for the log. This node may begin or cease
+    /// to lead, and may become a proxy. If the leader changes, all unanswered publishes start again.
     pub(super) fn update(&mut self, id: PartitionId, info: PartitionInfo, now: Time) {
-        // A record never has an empty in-sync set, so that stands for a partition without one.
+        // A partition state never has an empty in-sync set, so that stands for a partition without one.
         let has_record = !info.in_sync.is_empty();
         // A replica outside of the in-sync set may have incomplete or outdated messages.
         let is_proxy = has_record && !info.in_sync.contains(&self.replication.own());

@@ -82,7 +82,7 @@ impl QueuedRead {
 pub enum StoreEvent {
     /// The reply was for the partitions themselves, and is handled.
     Nothing,
-    /// A write is synced, and these partitions have waited for that to apply their records.
+    /// A write is synced, and these partitions have waited for that to apply their partition states.
     Synced(Vec<PartitionId>),
     /// The page for the request with this number, or `None` if it can't be read now.
     Page(u64, Option<Box<Page>>),
@@ -453,7 +453,7 @@ impl Partitions<'_> {
         }
     }
 
-    /// Handles the end of a write or of a read. Pages and deferred records are left to the caller.
+    /// Handles the end of a write or of a read. Pages and deferred partition states are left to the caller.
     pub fn handle_store_reply(&mut self, reply: StoreReply) -> StoreEvent {
         match reply {
             StoreReply::Written => StoreEvent::Synced(self.end_write()),
@@ -462,7 +462,7 @@ impl Partitions<'_> {
     }
 
     /// Tells the replicas in the write that it is synced, so that they can acknowledge or commit its entries.
-    /// Returns the partitions whose replicas have deferred their records.
+    /// Returns the partitions whose replicas have deferred their partition states.
     fn end_write(&mut self) -> Vec<PartitionId> {
         let mut deferred = Vec::new();
         self.state.storage.writing_bytes = 0;

@@ -6,8 +6,8 @@
 //!  the limits have changed ──────────────────────────────────────────────────► the next message carries them
 //! ```
 //!
-//! A *trim* is a statement in the log of which messages are still retained. Replicas remove messages only by
-//! committed trims, and never by their own classes or clocks, which may be outdated or wrong.
+//! Replicas remove messages only by committed trims, and never by their own classes or clocks, which may be
+//! outdated or wrong.
 //!
 //! The limits are those of the class, unless a crowded disk has lowered them. Each step begins at the limits
 //! in the log, so the disk of a follower changes nothing (F3).
@@ -86,7 +86,7 @@ impl TrimSchedule {
         self.unsent = None;
     }
 
-    /// Lets a check that is due begin without waiting for its interval, because the *retention clock* of the
+    /// Lets a check that is due begin without waiting for its interval, because the retention clock of the
     /// store may have jumped. That is the time at which the store measures the age of messages.
     pub(super) fn handle_store_status(&mut self, wall_ms: u64) {
         self.checked.take_if(|checked| checked.next_ms.is_some_and(|next_ms| next_ms <= wall_ms));

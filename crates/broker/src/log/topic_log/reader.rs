@@ -142,7 +142,7 @@ mod tests {
     use multibeam_wire::{ChannelId, Generation, Offset};
 
     /// The log of a filter is opened at the end of a partition that has evicted whole topics. A copy that was
-    /// told only of those would take a watermark for authentication method that it has all later messages.
+    /// told only of those would take a watermark as proof that it has all later messages.
     #[test]
     fn reader_that_continues_before_an_empty_log_learns_of_both_its_losses() {
         let end = Offset(94);

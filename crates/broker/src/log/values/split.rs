@@ -24,8 +24,8 @@ fn lane_in(segment: &str) -> Option<(PartitionId, u32)> {
 
 impl Values {
     /// Whether a value may exceed its budget and the quota of its user, because it is the progress of a group
-    /// that still has records of former lanes (G7). Those are only deleted once all new lanes have a record,
-    /// so with a full budget the group would otherwise wait for ever.
+    /// that still has owned values of former lanes (G7). Those are only deleted once all new lanes have an
+    /// owned value, so with a full budget the group would otherwise wait for ever.
     #[cold]
     pub(crate) fn admits_as_successor(
         &self,

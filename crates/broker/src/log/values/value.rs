@@ -47,8 +47,8 @@ struct Fields {
     headers_len: u32,
 }
 
-/// The headers that a value keeps. The condition of a record has served its purpose once the record is
-/// stored.
+/// The headers that a value keeps. The condition of an owned value has served its purpose once the owned
+/// value is stored.
 fn kept_headers(entry: &Entry) -> &[u8] {
     if entry.has_only_condition() { &[] } else { &entry.properties.headers }
 }

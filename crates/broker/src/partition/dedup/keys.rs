@@ -1,8 +1,8 @@
 //! [`Keys`]: the messages that were published with idempotency keys (K5).
 //!
-//! A key is *young* for the time of the window. Older keys stay while the budget is at most three quarters
-//! full. If young keys fill it, leaders refuse new ones, first those of the largest user. A follower that is
-//! short of memory tells its leader so.
+//! Each key is kept for the time of the window. Older keys stay while the budget is at most three quarters
+//! full. If the keys within the window fill it, leaders refuse new ones, first those of the largest user. A
+//! follower that is short of memory tells its leader so.
 //!
 //! The keys that a child has copied from its parent are not charged to the budget, so that they get no
 //! publish refused (G10). They make old keys go earlier, and beyond the size of that budget they are on loan.

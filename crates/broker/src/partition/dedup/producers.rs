@@ -29,7 +29,7 @@ pub(crate) struct Producers {
     secret: u64,
     /// In no particular order. `index` and the LRU list refer to them by their indexes.
     records: Vec<Record>,
-    /// The record that was found last, cached because each publish looks up its producer twice.
+    /// The `Record` that was found last, cached because each publish looks up its producer twice.
     found: Cell<usize>,
     /// The two ends of the LRU list.
     oldest: usize,
@@ -86,7 +86,7 @@ struct Numbered {
     stored_s: u32,
 }
 
-/// Bytes per producer for its record, its index entry and the entry of its user, without its sequence
+/// Bytes per producer for its `Record`, its index entry and the entry of its user, without its sequence
 /// numbers.
 pub const PRODUCER_BYTES: usize = size_of::<Record>() + size_of::<u32>() + 1 + 32;
 
@@ -115,7 +115,7 @@ const SHARE_PART: usize = 8;
 /// partitions.
 const EVICTED_OWNERS_MAX: usize = multibeam_wire::limits::PARTITIONS_MAX;
 
-/// The end of the LRU list. No record has this index, so `records.get_mut(NONE)` is `None`.
+/// The end of the LRU list. No `Record` has this index, so `records.get_mut(NONE)` is `None`.
 const NONE: usize = usize::MAX;
 
 impl Record {
@@ -194,7 +194,7 @@ impl Producers {
         mix(mix(secret ^ high) ^ low ^ history.rotate_left(16))
     }
 
-    /// The index of the record of a producer in a partition.
+    /// The index of the `Record` of a producer in a partition.
     #[inline(always)]
     fn find(&self, history: History, producer: ProducerId) -> Option<usize> {
         let is_wanted = |record: &Record| record.producer == producer && record.history == history;
@@ -381,7 +381,7 @@ impl Producers {
             || self.evicted_owners.range((history, 0)..=(history, u64::MAX)).next().is_some()
     }
 
-    /// Whether this producer may have had an earlier record in the partition.
+    /// Whether this producer may have had an earlier `Record` in the partition.
     fn may_have_evicted(&self, history: History, producer: ProducerId) -> bool {
         self.evicted_from.contains(&history) || self.evicted_owners.contains(&(history, owner_of(producer)))
     }
@@ -412,7 +412,7 @@ impl Producers {
         self.budget.is_short(2 * self.bytes() + self.reserved_bytes)
     }
 
-    /// Adds an empty record as the newest, and returns its index.
+    /// Adds an empty `Record` as the newest, and returns its index.
     fn add(&mut self, history: History, producer: ProducerId) -> usize {
         let at = self.records.len();
         let is_complete = !self.may_have_evicted(history, producer);
@@ -438,7 +438,7 @@ impl Producers {
     }
 
     /// The oldest producer, or one of the user with more than its share. That is found as by the clock
-    /// algorithm, which needs no list for each user: a new record takes the slot of the evicted one, and so
+    /// algorithm, which needs no list for each user: a new `Record` takes the slot of the evicted one, and so
     /// is the last that the hand reaches again.
     #[inline(never)]
     fn next_evicted(&mut self) -> usize {
@@ -462,13 +462,13 @@ impl Producers {
         self.oldest
     }
 
-    /// Removes a record. That changes the index of the last one. The eviction is remembered, so that a retry
-    /// of that producer is not taken for a new message.
+    /// Removes a `Record`. That changes the index of the last one. The eviction is remembered, so that a
+    /// retry of that producer is not taken for a new message.
     #[inline(never)]
     fn evict(&mut self, at: usize) {
         self.unlink(at);
         self.remove_from_index(at);
-        // The last record moves into the freed slot.
+        // The last `Record` moves into the freed slot.
         let end = self.records.len() - 1;
         if at != end {
             let Record { older, newer, .. } = self.records[end];
@@ -529,7 +529,7 @@ impl Producers {
         self.index.remove(hash_of(&(at as u32)), at as u32, hash_of);
     }
 
-    /// Moves a record to the newest end of the LRU list.
+    /// Moves a `Record` to the newest end of the LRU list.
     fn move_to_newest(&mut self, at: usize) {
         if self.newest != at {
             self.unlink(at);
@@ -537,7 +537,7 @@ impl Producers {
         }
     }
 
-    /// Takes a record out of the LRU list. It stays in `records` and in the index.
+    /// Takes a `Record` out of the LRU list. It stays in `records` and in the index.
     fn unlink(&mut self, at: usize) {
         let Record { older, newer, .. } = self.records[at];
         if self.untrimmed == at {
@@ -553,7 +553,7 @@ impl Producers {
         }
     }
 
-    /// Adds a record that is not in the LRU list at its newest end.
+    /// Adds a `Record` that is not in the LRU list at its newest end.
     fn link_newest(&mut self, at: usize) {
         let older = std::mem::replace(&mut self.newest, at);
         match self.records.get_mut(older) {

@@ -166,7 +166,7 @@ impl Partitions<'_> {
     fn begin_child(&mut self, id: PartitionId, common: &Common, now: Time) {
         debug!(partition = %id, generation = common.generation.0, "beginning to fill a child");
         // No seal counts on what an earlier process has copied, because this one is in the parent's in-sync
-        // set, and the change of the record that has put it there has cleared any seal (G4).
+        // set, and the change of the partition state that has put it there has cleared any seal (G4).
         self.state.storage.restored.remove(&id);
         self.state.update(id, self.turn, now);
         self.state.dedup.keys.remove_partition(id);
