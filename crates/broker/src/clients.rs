@@ -1,8 +1,8 @@
 //! [`Clients`]: one row for each connection, whatever protocol it speaks, and the decisions about who may
 //! connect.
 //!
-//! A client is *stalled* while its input is not read, and it is *touched* when the event loop has to look at
-//! it again. A *ring* is the bounded queue of commands to another thread.
+//! While the input of a client is not read, the client is stalled. `touch` makes the event loop look at a
+//! client again. Commands go to each other thread through a bounded ring buffer.
 //!
 //! | module | what it does |
 //! | --- | --- |

@@ -17,7 +17,7 @@ pub(crate) const RATE_UNLIMITED: u32 = 1_000_000_000;
 pub struct ShardConfig {
     /// The topic classes that apply until [`multibeam_model::routes::Routes`] provides those of the cluster.
     pub classes: Arc<ClassSet>,
-    /// The access policy that applies until [`multibeam_shard::Shard::configure`] replaces it.
+    /// The access policy that applies until `Shard::configure` replaces it.
     pub access: Access,
     /// Memory of this shard for stored messages and their indexes. At the limit, the oldest messages are
     /// evicted.
@@ -36,7 +36,7 @@ pub struct ShardConfig {
     pub hello_timeout: Duration,
     /// Time for a client to acknowledge a delivery after the kernel accepted it.
     pub ack_timeout: Duration,
-    /// Time to complete a publish; afterwards it ends with outcome *unknown*.
+    /// Time to complete a publish; afterwards it ends with outcome "unknown".
     pub publish_deadline: Duration,
     /// Longest period over which an isolated node spreads the retry-after times of its redirected clients.
     pub goaway_spread: Duration,
@@ -69,8 +69,8 @@ pub struct ShardConfig {
     /// The most messages in a topic log that only caches the latest ones. A subscriber that lags by more
     /// reads pages.
     pub cache_messages_max: usize,
-    /// A message for more subscribers of this shard is a *broadcast*: they are woken over several turns, and
-    /// other output goes first.
+    /// A message for more subscribers of this shard counts as a broadcast: they are woken over several turns,
+    /// and other output goes first.
     pub small_fan_out_max: usize,
     /// A shard whose broadcasts need a delivery more often than this is busy, and lets them wait a little for
     /// further messages.
@@ -110,7 +110,7 @@ impl ShardConfig {
         if self.classes.plan().is_some() { SPLIT_ALLOWANCE } else { Duration::ZERO }
     }
 
-    /// When a publish that comes now ends with the outcome *unknown*.
+    /// When a publish that comes now ends with the outcome "unknown".
     #[inline]
     pub(crate) fn deadline_of_publish(&self, now: Time) -> Time {
         now + self.publish_deadline + self.publish_allowance()

@@ -1,11 +1,11 @@
 //! [`Feeds`]: keeps copies of topic logs up to date across shards and nodes, in both directions.
 //!
 //! Only the home shard of a partition, on a node with a replica, has the original topic logs. Every other
-//! shard with a subscriber keeps a copy, and is a *reader* of the log that it *follows*.
+//! shard with a subscriber keeps a copy, which follows the original as one of its readers.
 //!
 //! ```text
 //!  node with a replica        │ node without a replica
-//!  home shard: original log ──┼──► home shard: proxied log ──► other shard: copy
+//!  home shard: original log ──┼──► home shard: proxy's log ──► other shard: copy
 //!     └──► other shard: copy  │
 //! ```
 //!
@@ -62,8 +62,8 @@ use tracing::debug;
 use upstream::Upstream;
 use watermarks::Watermarks;
 
-/// A user with this much in the ledger is *large*. Smaller users are all alike to the node with the original
-/// log.
+/// A user with this much in the ledger counts as large. Smaller users are all alike to the node with the
+/// original log.
 const LARGE_USER_BYTES: u32 = 16 << 10;
 
 /// The user whose subscription opens a topic log.
@@ -90,7 +90,7 @@ pub struct FeedsState {
     /// Copies that can't follow their logs until the home shard reaches a node with the partition.
     unreachable: BTreeSet<(PartitionId, TopicLogId)>,
     /// Requests of readers. They are answered with the commits of the turn, because only then is it known
-    /// whether this node has a lease. Requests for partitions without a record stay here.
+    /// whether this node has a lease. Requests for partitions without a partition state stay here.
     unanswered: Vec<Follow>,
     pages: PageRequests,
     ends: EndChecks,
@@ -251,7 +251,7 @@ impl Feeds<'_> {
     pub fn release(&mut self, slot: LogSlot) {
         let log = &self.logs[slot];
         // While this node gains or loses its replica, a name has two logs. Subscribers and readers move from
-        // the superseded one, the *predecessor*, to its *successor*.
+        // the old one to its successor.
         if !log.is_idle() || self.predecessor(slot).is_some() {
             return;
         }

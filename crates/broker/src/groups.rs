@@ -1,25 +1,25 @@
 //! Consumer groups: the members of a group divide the [lanes](multibeam_model::class::Lane) of a topic or
 //! filter, at any node.
 //!
-//! There is no coordinator. Each shard with members publishes a *roster* of them, and all shards compute the
-//! same assignment from the rosters. A roster is valid while its node's incarnation is in the cluster
-//! metadata, so no heartbeats are needed.
+//! There is no coordinator. Each shard with members publishes its member list (`Roster`), and all shards
+//! compute the same assignment from the member lists. A member list is valid while its node's incarnation is
+//! in the cluster metadata, so no heartbeats are needed.
 //!
 //! ```text
-//!  $.group-NAME-HASH.shard.NODE-SHARD   the roster of a shard
-//!  $.group-NAME-HASH.cursor.LANE        a record with the progress: everything up to it is acknowledged
+//!  $.group-NAME-HASH.shard.NODE-SHARD   the member list of a shard
+//!  $.group-NAME-HASH.cursor.LANE        the stored progress: everything up to it is acknowledged
 //! ```
 //!
 //! The assignment only says which shard should read a lane. Before a shard delivers anything, it has to own
-//! the record of the progress, see [`Records`]. A lane moves to another member in these steps:
+//! the value with the progress, see [`Records`]. A lane moves to another member in these steps:
 //!
 //! ```text
-//!  former shard   stop sending ─► await acknowledgements ─► release the record with the final progress ─┐
-//!  next shard     send ◄─ take the record ◄─ await the release ◄────────────────────────────────────────┘
+//!  former shard   stop sending ─► await acknowledgements ─► release the value with the final progress ──┐
+//!  next shard     send ◄─ take the value ◄── await the release ◄────────────────────────────────────────┘
 //! ```
 //!
-//! A shard takes the record without a release if its owner has left the cluster, or does not release it in
-//! time. The former owner stops when its next write fails, and what it had not stored is delivered again.
+//! A shard takes the owned value without a release if its owner has left the cluster, or does not release it
+//! in time. The former owner stops when its next write fails, and what it had not stored is delivered again.
 //!
 //! A change of the classes can give a group other lanes, which inherit the progress of the former ones, see
 //! `class_change`.
@@ -75,11 +75,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tracing::debug;
 
-/// The roster with which a shard leaves a group expires after this time, so that the store can remove its
-/// topic.
+/// The member list with which a shard leaves a group expires after this time, so that the store can remove
+/// its topic.
 const LAST_ROSTER_TTL: Duration = Duration::from_hours(1);
 
-/// The charge for a group on a shard, with its rosters and its watches.
+/// The charge for a group on a shard, with its member lists and its watches.
 const GROUP_BYTES: usize = 4096;
 
 /// The charge for each lane of a group: its claim, and the read of its progress.
@@ -93,7 +93,7 @@ const SEND_BYTES: usize = 48;
 /// Maximum number of groups per client. They share its window.
 pub const GROUPS_PER_CLIENT_MAX: usize = 16;
 
-/// Maximum number of members of a group on one shard. They are all listed in the roster of the shard.
+/// Maximum number of members of a group on one shard. They are all in the member list of the shard.
 const MEMBERS_MAX: usize = 256;
 
 /// Interval at which progress is stored. If a node dies, messages acknowledged within the last interval are
@@ -140,16 +140,16 @@ struct Group {
     text: SmolStr,
     /// It is charged to the user that has opened the group on this shard.
     charge: Charge,
-    /// The user for whom its rosters and its progress are stored.
+    /// The user for whom its member lists and its progress are stored.
     payer: Payer,
-    /// The watch on the rosters.
+    /// The watch on the member lists.
     watch: SubscriptionId,
     /// Members on this shard, by the number of their subscription, which is unique in the cluster.
     members: BTreeMap<u64, Member>,
     others: OtherShards,
-    /// The last roster that this shard has published.
+    /// The last member list that this shard has published.
     own: Roster,
-    /// When the roster has to be published again even if it has not changed.
+    /// When the member list has to be published again even if it has not changed.
     repeat_at: Option<Time>,
     /// The member that should read each lane. `None` if it has to be computed again.
     assigned: Option<BTreeMap<LaneId, u64>>,
@@ -224,7 +224,7 @@ struct Member {
 struct Roster {
     node: Replica,
     shard: u16,
-    /// How often the shard has missed rosters. When this changes, the others publish theirs again.
+    /// How often the shard has missed member lists. When this changes, the others publish theirs again.
     gaps: u64,
     members: Vec<u64>,
 }
@@ -264,7 +264,7 @@ impl Groups {
         self.records.handle_routes(before, after, now);
     }
 
-    /// Adds a group without members, and begins to read its rosters and its lanes.
+    /// Adds a group without members, and begins to read its member lists and its lanes.
     fn open(
         &mut self,
         key: &GroupKey,
@@ -434,18 +434,18 @@ impl Groups {
         }
     }
 
-    /// Handles what the watch on the rosters of a group has received.
+    /// Handles what the watch on the member lists of a group has received.
     fn handle_roster(&mut self, key: &GroupKey, watched: &Watched, turn: &mut Turn) {
         let now = turn.now;
         let group = self.group_mut(key);
-        // While memory is short, each roster may be evicted before it is read. Repeating it at once would
-        // keep the shards busy.
+        // While memory is short, each member list may be evicted before it is read. Repeating it at once
+        // would keep the shards busy.
         let after_pause = Some(now + SAVE_EACH);
         match watched {
             // The check that is scheduled below can now assign the lanes.
             Watched::Current => {}
             Watched::Skipped | Watched::Lost | Watched::Interrupted => {
-                // The next roster of this shard has a new count of gaps, which makes the others repeat
+                // The next member list of this shard has a new count of gaps, which makes the others repeat
                 // theirs.
                 debug!(group = %key, ?watched, "rosters of a group may have been missed");
                 let repeat_at = if matches!(watched, Watched::Skipped) { after_pause } else { Some(now) };
@@ -459,7 +459,7 @@ impl Groups {
                 };
                 turn.work += work::of_parsed(body.len());
                 if roster.node == turn.routes().own && ShardId(roster.shard) == turn.setup.id {
-                    // The other shards can see this roster too, so the time in which they have to repeat
+                    // The other shards can see this member list too, so the time in which they have to repeat
                     // theirs begins.
                     group.others.handle_own_roster(&roster, now);
                 } else {
@@ -581,7 +581,7 @@ impl Services<'_> {
         let lanes = checked_lanes(&self.turn.config.classes, text, order)?;
         self.clients().check_subscribe(connection, subscription, text)?;
         self.clients().check_subscribe(connection, subscription, &right_of(name))?;
-        // Rosters and progress are stored in internal topics.
+        // Member lists and progress are stored in internal topics.
         if self.turn.config.classes.internal_class().is_none() {
             return Err(ErrorCode::GroupsUnavailable);
         }
@@ -655,7 +655,7 @@ impl Services<'_> {
 
     /// Records, for the messages just sent to a member, which acknowledgement will cover each position.
     ///
-    /// It also charges the user for these records, and schedules the check that stores the progress.
+    /// It also charges the user for these owned values, and schedules the check that stores the progress.
     pub(crate) fn note_sent_to_member(&mut self, client: ClientSlot, now: Time) {
         let window = &self.clients[client].window;
         let in_flight = window.acked().distance(window.sent()).unsigned_abs() as usize;
@@ -700,8 +700,8 @@ impl Services<'_> {
     /// event can give it something to do.
     ///
     /// It assigns the lanes if that is due, takes a step for each lane of this shard, and publishes the
-    /// roster. A group without members and lanes is removed. `work_max` is the work of the turn at which the
-    /// remaining lanes are left to the next check.
+    /// member list. A group without members and lanes is removed. `work_max` is the work of the turn at which
+    /// the remaining lanes are left to the next check.
     fn advance_group(&mut self, key: &GroupKey, work_max: u64, now: Time) -> Option<Duration> {
         let group = self.state.groups.group_mut(key);
         if group.others.remove_silent(now) {
@@ -720,8 +720,8 @@ impl Services<'_> {
         }
         let own = self.turn.routes().own;
         let topic = format_smolstr!("{key}.shard.{:x}-{}", own.node.0, self.turn.setup.id.0);
-        // The other shards can't assign lanes to members that no stored roster lists. One member is refused
-        // for each refusal, and the shorter roster is tried next.
+        // The other shards can't assign lanes to members that no stored member list lists. One member is
+        // refused for each refusal, and the shorter member list is tried next.
         if let Some(code) = self.state.topics.take_refusal(&topic)
             && let Some(Member { connection, subscription, request }) =
                 self.state.groups.group_mut(key).members.values().next().copied()
@@ -739,13 +739,13 @@ impl Services<'_> {
         let group = self.state.groups.group_mut(key);
         let is_roster_stored = self.state.topics.is_stored(&topic);
         if !group.members.is_empty() || !group.claims.is_empty() {
-            // The roster may still be refused, and no event would tell that.
+            // The member list may still be refused, and no event would tell that.
             let pause = pause.or((!is_roster_stored).then_some(SAVE_EACH));
             let timer = Time::earliest(group.repeat_at, group.others.next_removal());
             return pause.into_iter().chain(timer.map(|at| at.since(now))).min();
         }
-        // The group stays until its empty roster is stored, which tells the other shards to take over its
-        // lanes.
+        // The group stays until its empty member list is stored, which tells the other shards to take over
+        // its lanes.
         if !is_roster_stored {
             return Some(SAVE_EACH);
         }
@@ -775,7 +775,7 @@ impl Services<'_> {
         check_at.map(|at| at.since(now))
     }
 
-    /// Publishes the roster of this shard in `topic`, if it has changed or has to be repeated.
+    /// Publishes the member list of this shard in `topic`, if it has changed or has to be repeated.
     fn publish_roster_if_due(&mut self, key: &GroupKey, topic: &SmolStr, now: Time) {
         let group = self.state.groups.group_mut(key);
         // The count of gaps is left out of the comparison, because a gap has to wait for `repeat_at`.
@@ -811,8 +811,8 @@ impl Services<'_> {
     /// Computes the assignment if it is outdated, and claims the lanes of the members here.
     fn assign_lanes(&mut self, key: &GroupKey) {
         let group = self.state.groups.group_mut(key);
-        // Until it has read the retained rosters, this shard would claim lanes that belong to the members of
-        // others.
+        // Until it has read the retained member lists, this shard would claim lanes that belong to the
+        // members of others.
         if group.assigned.is_some() || !self.state.topics.is_current(group.watch) {
             return;
         }

@@ -4,8 +4,8 @@
 //! The protocols are in the crate `shard`, apart from [`crate::internal`]. Each has its own state in a
 //! column by the slot of the client.
 //!
-//! * **Connect.** [`Broker::connect`] admits the client, refuses it, or stalls it until later. A *stalled*
-//!   client is not read until it is resumed.
+//! * **Connect.** [`Broker::connect`] admits the client, refuses it, or stalls it until later. The input of a
+//!   stalled client is not read until it is resumed.
 //! * **Before each request,** [`Broker::check_share`] and [`Broker::check_request`] let the protocol go on,
 //!   or stall the client.
 //! * **Publish.** After [`Broker::publish`], the request is done or gets an answer later.
@@ -20,9 +20,9 @@
 //!
 //! A protocol reads a client through a [`ClientView`]. One with sockets is run by the driver.
 //!
-//! The owners below this interface never call a protocol. The shard *touches* a client when there may be
-//! output for it, and the event loop then asks the protocol. All functions but [`Broker::find_client`] panic
-//! if the client is gone.
+//! The owners below this interface never call a protocol. When there may be output for a client, the shard
+//! reports that with `touch`, and the event loop then asks the protocol. All functions but
+//! [`Broker::find_client`] panic if the client is gone.
 
 mod class_change;
 mod client_scans;
@@ -181,8 +181,8 @@ impl<'a> Broker<'a> {
     }
 
     /// Called before a publish, subscribe or unsubscribe. Stalls the client if it has too many unanswered
-    /// requests, and closes it if it is dismissed or its token has expired. A *dismissed* client has lost its
-    /// subscriptions, and only waits to be closed.
+    /// requests, and closes it if its token has expired, or if it has lost its subscriptions and only waits
+    /// to be closed (see `Dismissals`).
     #[inline(always)]
     pub fn check_request(&mut self, id: ConnectionId, now: Time) -> Result<(), Halted> {
         let client = &self.services.clients[id.slot];
@@ -293,7 +293,7 @@ impl<'a> Broker<'a> {
         let result = if subscription == SubscriptionId::SYSTEM || self.has_subscription(id, subscription) {
             Err(ErrorCode::SubscriptionTaken)
         } else if is_internal(topic) && TopicFilter::has_wildcard(topic) && !id.is_internal() {
-            // It would match the records of groups, and the secret topic of the console.
+            // It would match the owned values of groups, and the secret topic of the console.
             Err(ErrorCode::TopicReserved)
         } else if is_without_presence(&self.services.turn.config.presence, topic) {
             // It is a topic of presence that would never get a value with the present settings. The right is

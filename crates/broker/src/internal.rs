@@ -4,7 +4,7 @@
 //! It is the second protocol on the [`Broker`] interface, and the smallest example of one. It has no
 //! encoding, and acknowledges each delivery at once.
 //!
-//! It also runs the shard's *self-check* for the watchdog: a request that the broker refuses without asking
+//! It also runs the shard's self-check for the watchdog: a request that the broker refuses without asking
 //! another node or a disk. It skips the window for requests, but otherwise waits for whatever stalls this
 //! client, and its answer comes in the usual way.
 
@@ -399,7 +399,7 @@ struct Inbox {
 }
 
 struct Arrival {
-    /// The subscription, which the services call a *watch*.
+    /// The subscription, which the services call a watch.
     watch: SubscriptionId,
     /// The position to which it has moved the watch.
     reached: Position,

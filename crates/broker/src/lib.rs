@@ -7,7 +7,7 @@
 //! It does no I/O. Time and random seeds are arguments, and no result depends on the iteration order of a
 //! hash map.
 //!
-//! The state is divided among *owners*. Each has a module, which only imports those in earlier rows.
+//! Each part of the state has one owner. Each owner has a module, which only imports those in earlier rows.
 //!
 //! | module | what it decides |
 //! | --- | --- |

@@ -1,21 +1,21 @@
 //! [`Records`]: lets one shard in the cluster own a key at a time. `docs/internals/architecture.md` explains
 //! the design.
 //!
-//! The state of a key is a *record*, which is the last value of an internal topic. A shard owns it through a
-//! *claim*. Consumer groups own the progress of a partition in this way, and MQTT owns its sessions. Each of
-//! them implements [`Holder`] for its kind of record.
+//! The state of a key is an owned value: the last value of an internal topic, in the form of a [`Record`]. A
+//! shard owns it through a claim. Consumer groups own the progress of a partition in this way, and MQTT owns
+//! its sessions. Each of them implements [`Holder`] for its kind of value.
 //!
 //! | module | what it does |
 //! | --- | --- |
-//! | `record` | the stored form of a record, and its conditional write |
-//! | `holder` | what depends on the kind of record |
-//! | `claim` | decides what happens to a record |
-//! | `patcher` | sends small changes of a large record as patches |
+//! | `record` | the stored form of an owned value, and its conditional write |
+//! | `holder` | what depends on the kind of owned value |
+//! | `claim` | decides what happens to an owned value |
+//! | `patcher` | sends small changes of a large value as patches |
 //! | `evictions` | the messages to other owners |
 //!
 //! This module gives the claims their timers, and carries out their operations through the internal client, a
-//! limited number at a time and round-robin by user. It also adopts the records of nodes that have left the
-//! cluster.
+//! limited number at a time and round-robin by user. It also adopts the owned values of nodes that have left
+//! the cluster.
 
 mod claim;
 mod evictions;
@@ -57,12 +57,12 @@ use std::ops::Bound;
 use std::time::Duration;
 use tracing::debug;
 
-/// Operations in progress for one kind of record. This is half of the requests that the internal client may
-/// have.
+/// Operations in progress for one kind of owned value. This is half of the requests that the internal client
+/// may have.
 const OPERATIONS_MAX: usize = 128;
 
-/// A user whose writes in progress have this many bytes begins no further operation, so that large records do
-/// not fill the disk's queue. Records of the usual size stay below it with all operations.
+/// A user whose writes in progress have this many bytes begins no further operation, so that large values do
+/// not fill the disk's queue. Values of the usual size stay below it with all operations.
 const USER_BYTES_MAX: usize = 128 << 10;
 
 /// A will may wait for earlier publishes of its user. It counts as at least this large, so that the wills of
@@ -79,14 +79,14 @@ const PAUSE_MIN: Duration = Duration::from_millis(4);
 /// operations.
 const READ_MAX: Duration = Duration::from_secs(2);
 
-/// It matches the topics of all records.
+/// It matches the topics of all owned values.
 const RECORDS: &str = "$.*.>";
 
 /// The id of a claim, which is a random number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ClaimId(u64);
 
-/// The user for whom a record is stored, and whose share of the operations it uses.
+/// The user for whom an owned value is stored, and whose share of the operations it uses.
 #[derive(Clone, Copy, Debug)]
 pub struct Payer {
     pub user: UserId,
@@ -126,24 +126,25 @@ enum Timer {
     Read(SubscriptionId),
 }
 
-/// A read of a record. It is a watch on the last values of its topic, which ends as soon as it is current.
+/// A read of an owned value. It is a watch on the last values of its topic, which ends as soon as it is
+/// current.
 #[derive(Debug)]
 struct Read {
     claim: ClaimId,
     deadline: Time,
     /// The value so far. It is empty if there is none.
     found: Vec<u8>,
-    /// Set while it reads the patch of a record.
+    /// Set while it reads the patch of an owned value.
     base: Option<Vec<u8>>,
 }
 
-/// The claims of a shard on the records of one kind. See the module's documentation.
+/// The claims of a shard on the owned values of one kind. See the module's documentation.
 #[derive(Debug)]
 pub struct Records<H: Holder> {
     mailbox: Mailbox,
     /// The claims are boxed, because the nodes of the tree may be half empty.
     all: BTreeMap<ClaimId, Box<Claimed<H>>>,
-    /// The number of claims of each user that do not own their record yet.
+    /// The number of claims of each user that do not own their value yet.
     taking: Shares<UserId>,
     /// Claims that may have an operation, by [`Urgency`].
     queues: [FairQueue<ClaimId>; 2],
@@ -161,10 +162,10 @@ pub struct Records<H: Holder> {
     timers: BTreeSet<(Time, ClaimId, Timer)>,
     evictions: Evictions,
     claim_event: VecDeque<(ClaimId, ClaimEvent)>,
-    /// While a pass verifies claims: the last one that it has looked at, and the records that it is for.
+    /// While a pass verifies claims: the last one that it has looked at, and the owned values that it is for.
     verified_to: Option<ClaimId>,
     verifying: LostValues,
-    /// The records for the next pass, which begins when the running one has ended.
+    /// The owned values for the next pass, which begins when the running one has ended.
     unverified: LostValues,
     orphans: Orphans,
 }
@@ -175,8 +176,8 @@ impl ClaimId {
     }
 }
 
-/// For the service that uses the records. A claim may be done without the service knowing it yet, and calls
-/// for it then have no effect.
+/// For the service that uses the owned values. A claim may be done without the service knowing it yet, and
+/// calls for it then have no effect.
 impl<H: Holder> Records<H> {
     /// Memory of a claim, without what its holder has on the heap. The nodes of a B-tree are at least half
     /// full.
@@ -205,10 +206,10 @@ impl<H: Holder> Records<H> {
         }
     }
 
-    /// Begins to claim a record. While another owner uses it, it is read again up to `patience` times, and
-    /// then taken from that owner.
+    /// Begins to claim an owned value. While another owner uses it, it is read again up to `patience` times,
+    /// and then taken from that owner.
     ///
-    /// `holder` makes the state of the claim from its id, and `payer` is the user for whom the record is
+    /// `holder` makes the state of the claim from its id, and `payer` is the user for whom the owned value is
     /// stored. The outcome comes from [`Records::poll_event`].
     pub fn claim(
         &mut self,
@@ -222,7 +223,7 @@ impl<H: Holder> Records<H> {
         id
     }
 
-    /// The claims that do not own their record yet. The service has to limit them, because they pile up while
+    /// The claims that do not own their value yet. The service has to limit them, because they pile up while
     /// a partition is offline.
     pub fn taking(&self, user: UserId) -> Usage {
         self.taking.usage(user)
@@ -259,12 +260,13 @@ impl<H: Holder> Records<H> {
         self.update(id, Urgency::Background, |claim, _| change(claim.holder_mut()));
     }
 
-    /// Writes a record again, so that its claim gets [`ClaimEvent::Lost`] if it does not own it any more.
+    /// Writes an owned value again, so that its claim gets [`ClaimEvent::Lost`] if it does not own it any
+    /// more.
     pub fn verify(&mut self, id: ClaimId) {
         self.update(id, Urgency::Urgent, |claim, _| claim.verify());
     }
 
-    /// Releases a record after a last change of its content.
+    /// Releases an owned value after a last change of its content.
     pub fn close(&mut self, id: ClaimId, urgency: Urgency, change: impl FnOnce(&mut H)) {
         self.update(id, urgency, |claim, _| claim.close(change));
     }
@@ -362,7 +364,7 @@ impl<H: Holder> Records<H> {
         has_run_timer || has_verified || has_scanned || has_begun
     }
 
-    /// Registers a new or adopted claim, counts it among those that do not own their record yet, and queues
+    /// Registers a new or adopted claim, counts it among those that do not own their value yet, and queues
     /// its first operation.
     fn add(&mut self, id: ClaimId, claim: Claim<H>, payer: Payer) {
         debug!(
@@ -428,7 +430,7 @@ impl<H: Holder> Records<H> {
             }
             match event {
                 Event::ClaimEvent(claim_event) => self.claim_event.push_back((id, claim_event)),
-                // The owners of this kind of record learn by other means when to release it.
+                // The owners of this kind of owned value learn by other means when to release it.
                 Event::Evict(_) if !H::EVICTS_WHILE_WAITING => {}
                 Event::Evict(owner) => self.evictions.push(Eviction { owner, user, is_replaced: false }),
                 Event::Replaced(owner) => self.evictions.push(Eviction { owner, user, is_replaced: true }),
@@ -459,7 +461,7 @@ impl<H: Holder> Records<H> {
                 }
             }
             Err(refusal) => {
-                // A patch is a further value, so the whole record may fit where the patch does not.
+                // A patch is a further value, so the whole value may fit where the patch does not.
                 if claimed.patcher.handle_refused() && is_lack_of_capacity(refusal.code) {
                     refusal.code = ErrorCode::Offline;
                 }
@@ -477,8 +479,8 @@ impl<H: Holder> Records<H> {
         self.pause_if_repeating(id, now);
     }
 
-    /// Handles what the read of a record or the watch on the evictions has received. A read is complete when
-    /// its watch is current, and its claim then gets the record, if one was found.
+    /// Handles what the read of an owned value or the watch on the evictions has received. A read is complete
+    /// when its watch is current, and its claim then gets the owned value, if one was found.
     fn handle_watched(
         &mut self,
         watch: SubscriptionId,
@@ -490,7 +492,7 @@ impl<H: Holder> Records<H> {
         let Some(read) = self.reads.get_mut(&watch) else {
             match self.evictions.handle_watched(&watched) {
                 Some(Received::Evicted(id)) => self.update(id, Urgency::Urgent, Claim::handle_eviction),
-                // A write of each record shows what the missing evictions would have told.
+                // A write of each owned value shows what the missing evictions would have told.
                 Some(Received::Gap) => self.unverified.add_all(),
                 None => {}
             }
@@ -505,13 +507,13 @@ impl<H: Holder> Records<H> {
                 let read = self.end_read(watch, topics);
                 self.handle_read(read, topics, turn);
             }
-            // The watch goes on by itself. If it misses the record, the conditional write fails, and the
+            // The watch goes on by itself. If it misses the owned value, the conditional write fails, and the
             // claim reads again.
             Watched::Skipped | Watched::Lost | Watched::Interrupted => {}
         }
     }
 
-    /// Passes a record to its claim, or first reads its patch if it can have one.
+    /// Passes an owned value to its claim, or first reads its patch if it can have one.
     fn handle_read(&mut self, read: Read, topics: &mut ServiceTopics, turn: &Turn) {
         let Read { claim: id, found, base, .. } = read;
         let Some(claimed) = self.all.get_mut(&id) else { return };
@@ -534,7 +536,7 @@ impl<H: Holder> Records<H> {
         self.pause_if_repeating(id, turn.now);
     }
 
-    /// Deletes the patch of the record in a topic. The leader refuses that unless the patch is stale.
+    /// Deletes the patch of the owned value in a topic. The leader refuses that unless the patch is stale.
     fn delete_patch(&mut self, record_topic: &str, topics: &mut ServiceTopics) {
         let topic = patch::patch_topic(record_topic).expect("the record can have a patch");
         let deletion = Write::<H::Content> { expected: None, record: None };
@@ -622,7 +624,7 @@ impl<H: Holder> Records<H> {
         self.queues[Urgency::Background as usize].is_empty()
     }
 
-    /// Queues the next claim for a write that shows whether it still owns its record. Returns false if there
+    /// Queues the next claim for a write that shows whether it still owns its value. Returns false if there
     /// is nothing to do now.
     fn verify_next(&mut self, classes: &ClassSet) -> bool {
         // A pass that is running is not restarted, because the claims with high ids might then never get
@@ -645,7 +647,8 @@ impl<H: Holder> Records<H> {
         true
     }
 
-    /// Adoptions wait while many claims do, because a node that has left may have had any number of records.
+    /// Adoptions wait while many claims do, because a node that has left may have had any number of owned
+    /// values.
     fn may_adopt(&self) -> bool {
         self.taking.total() + self.deletions.len() < OPERATIONS_MAX
     }
@@ -674,7 +677,7 @@ impl<H: Holder> Records<H> {
         true
     }
 
-    /// Begins a claim that closes the record of a node that has left the cluster. If an earlier scan has
+    /// Begins a claim that closes the owned value of a node that has left the cluster. If an earlier scan has
     /// adopted it too, only one of the two conditional writes succeeds.
     fn adopt(&mut self, value: &Value, values: &Values, turn: &mut Turn) {
         turn.work += work::FRAME + work::of_bytes(value.body().len());
@@ -697,7 +700,7 @@ impl<H: Holder> Records<H> {
         self.claim_event.push_back((id, ClaimEvent::Adopted));
     }
 
-    /// A node that is no member can't name itself as the owner of a record.
+    /// A node that is no member can't name itself as the owner of a value.
     fn may_begin(&self, turn: &Turn) -> bool {
         let operations =
             self.sending.len() + self.deletions.len() + self.reads.len() + self.evictions.sending();

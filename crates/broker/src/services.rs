@@ -1,5 +1,5 @@
 //! [`Services`]: the features that a shard builds on ordinary topics: consumer groups, presence, connection
-//! events, the readiness probe, and the backlog scan of what is owed.
+//! events, the readiness probe, and the backlog scan.
 //!
 //! They reach other nodes by publishing and subscribing through the internal client. So they get the order,
 //! replication and failover of partitions, and need no messages of their own between nodes. A protocol can
@@ -286,7 +286,7 @@ impl Services<'_> {
         }
     }
 
-    /// The user of a client, for the records that are stored for it.
+    /// The user of a client, for the owned values that are stored for it.
     pub(crate) fn payer(&self, id: ConnectionId) -> Payer {
         Payer { user: self.clients[id.slot].user_id(), queue: self.clients.ledger.user_key(id.slot) }
     }

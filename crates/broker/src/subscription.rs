@@ -1,10 +1,10 @@
 //! [`Subscriptions`]: starts and ends the cursors of clients in topic logs, and decides what each of them
 //! gets next.
 //!
-//! A subscription has one *cursor* in each partition that it reads. The cursor is stored in the row of its
-//! client, and is listed as a subscriber in the topic log. It is *waiting* until its start position is known,
-//! and *pending* while it is in its client's queue of cursors that may have something to deliver. To *wake* a
-//! subscriber is to make its cursor pending.
+//! A subscription has one cursor in each partition that it reads. The cursor is stored in the row of its
+//! client, and is listed as a subscriber in the topic log. It waits until its start position is known. Waking
+//! a subscriber puts its cursor into its client's queue of pending cursors, which may have something to
+//! deliver.
 //!
 //! | module | what it does |
 //! | --- | --- |
@@ -151,9 +151,8 @@ pub trait Observer {
         is_subscribed: bool,
     ) -> (usize, usize);
 
-    /// A lane that its group has not read before starts, and its partition ends at `head`. Returns where the
-    /// partition ended when the first such lane started. A *lane* is the part of a partition that a group
-    /// assigns to one member, here to the subscription `id` of `client`.
+    /// The subscription `id` of `client` starts a lane that its group has not read before, and its partition
+    /// ends at `head`. Returns where the partition ended when the first such lane started.
     fn handle_new_lane(
         &mut self,
         client: ClientSlot,

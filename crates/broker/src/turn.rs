@@ -95,7 +95,7 @@ pub struct Turn {
     pub random: Random,
     /// Work done for clients in this turn, see [`work`].
     pub work: u64,
-    /// See [`multibeam_shard::Shard::advance_client_scans`].
+    /// See `Shard::advance_client_scans`.
     pub output_capacity: usize,
     /// Start of the turn or of its commits, for whatever needs no exact time.
     pub now: Time,

@@ -8,8 +8,8 @@
 //!                              └─► refused, with another node that has capacity, or a retry-after time
 //! ```
 //!
-//! In this file, a *token* is one of the token bucket, and allows one admission. A *returning* client was
-//! refused before, and has waited for its retry-after time.
+//! In this file, "token" means a token of the bucket, which allows one admission. The queue of returning
+//! clients is for those that were refused before, and have waited for their retry-after time.
 //!
 //! Retry-after times are handed out at seven eighths of the rate, and the queue of returning clients gets at
 //! least that share of the tokens. So a client that returns on time is admitted, however many new ones

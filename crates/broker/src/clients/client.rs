@@ -123,7 +123,7 @@ pub struct Client {
     pub(crate) is_in_group: bool,
     /// It was asked to move for the sake of balance, so its quiet cursors follow the progress of their logs.
     pub(crate) is_leaving: bool,
-    /// It knows the feature *ranges*, or its protocol needs no such agreement.
+    /// It knows the feature `ranges`, or its protocol needs no such agreement.
     pub(crate) knows_ranges: bool,
     pub(crate) abilities: Abilities,
     /// What its latency sample waits for. This saves other deliveries a look at the samples.

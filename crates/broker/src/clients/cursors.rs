@@ -4,8 +4,8 @@
 //! A subscription to a filter has one [`Sub`] for each partition, all with the same id. A `Sub` keeps its
 //! index, because its topic log refers to it.
 //!
-//! A `Sub` in that queue is *pending*. The queue is a linked list through the entries themselves, so it needs
-//! no memory of its own.
+//! The queue of pending cursors is a linked list through the entries themselves, so it needs no memory of its
+//! own.
 
 mod entries;
 
@@ -58,7 +58,7 @@ pub(crate) enum SubState {
     },
 }
 
-/// What the answer to a subscription has as the head of a partition.
+/// What the answer to a subscription has as the end offset of a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Reported {
     Head,
@@ -83,7 +83,7 @@ pub(crate) struct Waiting {
 }
 
 impl Waiting {
-    /// Whether the client is owed an answer, which has to list this partition.
+    /// Whether an answer to the client is due, which has to list this partition.
     pub(crate) const fn is_answer_owed(self) -> bool {
         !self.is_answered && (self.request.is_some() || self.is_hidden)
     }

@@ -1,8 +1,8 @@
 //! [`Dismissals`]: clients that have to reconnect, and are closed no faster than admission control can take
 //! them back.
 //!
-//! A change of the classes, the removal of a key, or the expiry of tokens can hit all clients at once. Each
-//! of them is *dismissed* at once: its subscriptions end, and its next request closes it. Otherwise it stays
+//! A change of the classes, the removal of a key, or the expiry of tokens can hit all clients at once. The
+//! subscriptions of each such client end at once, and its next request closes it. Otherwise it stays
 //! connected until the rate allows its close.
 
 use super::admission::{Bucket, returning_interval_ns};

@@ -4,8 +4,8 @@
 //! A client may have a certificate, and besides that either a token or a login. The token or login names the
 //! user. The certificate does so only if the client has neither.
 //!
-//! A *login* is a password or a cookie, which another thread has to check. A *authentication method* is a
-//! kind of credential that a listener can require.
+//! Passwords and cookies are logins, which another thread has to check. A listener can require an
+//! authentication method, which is a kind of credential.
 
 use super::admission::Credentials;
 use super::{Clients, ClientsState, Phase};

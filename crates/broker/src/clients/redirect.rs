@@ -2,9 +2,9 @@
 //! some of them if it has more than its share.
 //!
 //! Each change that concerns all clients has a number, and each client remembers the last number that it was
-//! told. So nothing is queued, and a slow client only gets the latest change. An *announcement* goes over all
-//! clients after such a change, or when the node stops. It visits only as many in each turn as the event loop
-//! can send to.
+//! told. So nothing is queued, and a slow client only gets the latest change. After such a change, or when
+//! the node stops, a scan goes over all clients. It visits only as many in each turn as the event loop can
+//! send to.
 //!
 //! An isolated node keeps its connections open. It cannot tell whether the whole cluster has lost its
 //! majority, in which case closing them would only cause a reconnect storm.
@@ -208,7 +208,7 @@ impl ClientsState {
             {
                 let id = ConnectionId { slot, generation: client.generation };
                 debug!(client = ?id, "asking a client to move for balance");
-                // This differs from every number of a change, so the client is owed a redirect now.
+                // This differs from every number of a change, so a redirect is now due for the client.
                 client.redirect_seen = BALANCED;
                 client.is_leaving = true;
                 chosen.push(id);

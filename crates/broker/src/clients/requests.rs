@@ -4,8 +4,7 @@
 //! The tables are allocated on demand, and freed when they are empty. A client that publishes keeps them
 //! until it is idle.
 //!
-//! A request is *done* when it has succeeded without needing an answer, or when its answer was sent. A
-//! *receipt* tells a publisher where its message is stored.
+//! A request counts as done when it has succeeded without needing an answer, or when its answer was sent.
 
 use crate::commands::command::{PublishRefusal, PublishResult, Stored};
 use crate::config::ShardConfig;

@@ -1,9 +1,9 @@
 //! Flow control towards a client: the deliveries that it has not acknowledged, and the window that it has
 //! granted.
 //!
-//! Each delivery uses *credit* of the window; the protocol defines how much. Deliveries in flight are stored
-//! as *runs* of equal credit (run-length encoding). All clients of a shard share one pool of runs, so that
-//! idle clients need no memory. If a client has too many runs, further deliveries share one mixed run, whose
+//! Each delivery uses credit of the window; the protocol defines how much. Deliveries in flight are stored
+//! run-length encoded, as runs of equal credit. All clients of a shard share one pool of runs, so that idle
+//! clients need no memory. If a client has too many runs, further deliveries share one mixed run, whose
 //! credit counts until all of them are acknowledged. So the credit in flight is never underestimated.
 
 use crate::numbers::DeliveryNumber;

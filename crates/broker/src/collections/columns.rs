@@ -189,8 +189,7 @@ const fn split(slot: u32) -> (usize, usize) {
     (slot as usize / CHUNK, slot as usize % CHUNK)
 }
 
-/// A table that assigns slots. Each use of a slot gets a unique *use number*, so that a stale id finds
-/// nothing.
+/// A table that assigns slots. Each use of a slot gets a unique number, so that a stale id finds nothing.
 #[derive(Debug)]
 pub struct Table<T> {
     /// `NonZeroU32` saves eight bytes per empty slot.

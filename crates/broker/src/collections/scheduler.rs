@@ -1,9 +1,9 @@
 //! Scheduler: the order in which the event loop reads from connections, or sends to them.
 //!
-//! Connections are served in the order of their arrival while that costs less than one *share* in a round,
-//! which needs no lookup of their users. Beyond that they are served round-robin by user: in a round, each
-//! user gets one share, which its connections use one after the other. So a user gets no more by opening more
-//! connections.
+//! Connections are served in the order of their arrival while that costs less than one user's share of a
+//! round, which needs no lookup of their users. Beyond that they are served round-robin by user: in a round,
+//! each user gets one share, which its connections use one after the other. So a user gets no more by opening
+//! more connections.
 
 use super::fair_queue::{FairQueue, UserKey};
 use multibeam_model::ids::ClientSlot;

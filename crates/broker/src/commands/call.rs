@@ -1,5 +1,5 @@
 //! Calls: requests of the HTTP API, of operators and of the console that an HTTP thread passes to a shard,
-//! and their results. `api/` runs them.
+//! and their results. The crate `shard` runs them.
 
 use super::command::{PublishRefusal, Stored};
 use super::json_page::PageJson;

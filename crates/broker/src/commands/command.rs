@@ -1,25 +1,24 @@
 //! Commands: messages between the threads of a node.
 //!
-//! Commands travel in *rings*, which are queues of fixed size between two threads. The *home shard* of a
-//! partition is the one shard of a node that has its replica.
+//! Commands travel in ring buffers of fixed size, each between two threads.
 //!
 //! Each kind of thread has an enum of the commands that it receives. Only shards send to the other kinds of
 //! thread.
 //!
 //! Each command belongs to one of three kinds of flow, so that threads cannot deadlock:
 //!
-//! * *request with a reserved reply slot*: [`ShardCommand::Publish`], [`ShardCommand::Follow`],
+//! * **Request with a reserved reply slot:** [`ShardCommand::Publish`], [`ShardCommand::Follow`],
 //!   [`ShardCommand::ReadPage`], [`ShardCommand::CheckEnd`], [`ShardCommand::Probe`],
 //!   [`LinksCommand::SendToPeer`], [`ShardCommand::FromPeer`], [`ShardCommand::Routes`],
 //!   [`ShardCommand::BorrowAdmission`], [`StoreCommand::ToStore`]. The sender has reserved the slot for the
 //!   reply. For [`ShardCommand::Call`], whose result may take seconds, it has reserved memory instead, and
 //!   the shard keeps the [`AdminCommand::CallResult`] until the ring has capacity. [`RuntimeCommand::Login`]
 //!   works in the same way.
-//! * *cursor with credit*: [`ShardCommand::Append`], [`ShardCommand::Lost`], [`ShardCommand::Progress`].
+//! * **Cursor with credit:** [`ShardCommand::Append`], [`ShardCommand::Lost`], [`ShardCommand::Progress`].
 //!   These are sent while the ring has capacity. Otherwise the reader's cursor stays where it is in the home
 //!   shard's log. If messages are evicted meanwhile, the reader detects the gap from the `prev` of the next
 //!   message.
-//! * *latest value*: [`ShardCommand::Unfollow`], [`ShardCommand::Reachable`],
+//! * **Latest value:** [`ShardCommand::Unfollow`], [`ShardCommand::Reachable`],
 //!   [`ShardCommand::PublishedLate`], [`ShardCommand::PeerLink`], [`RuntimeCommand::Propose`],
 //!   [`ShardCommand::Redirect`], [`ShardCommand::Balance`], [`ShardCommand::SpareCapacity`],
 //!   [`ShardCommand::SettingsChanged`], [`ShardCommand::Query`], [`RuntimeCommand::QueryResult`],
@@ -217,7 +216,7 @@ pub enum ShardCommand {
     /// Runtime → shard: the statistics of the node, for MQTT clients.
     Counters(Arc<NodeCounters>),
     /// Runtime → shard: wakes the event loop, which reads the new settings and calls
-    /// [`multibeam_shard::Shard::configure`].
+    /// `Shard::configure`.
     SettingsChanged,
     /// Runtime → shard: a query and its id.
     Query(u64, Arc<Query>),
@@ -234,7 +233,7 @@ pub enum ShardCommand {
 pub enum RuntimeCommand {
     /// Shard → runtime: the shard has applied the metadata of this epoch.
     RoutesApplied { epoch: u64 },
-    /// Shard → runtime: changes of partition records that leaders propose.
+    /// Shard → runtime: changes of partition states that leaders propose.
     Propose(Box<[(PartitionId, Proposal)]>),
     /// Shard → runtime: this node cannot fill the children of a plan. It is repeated until the plan is gone.
     DropPlan { plan: PlanId, reason: DropReason },

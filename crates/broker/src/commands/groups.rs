@@ -2,8 +2,6 @@
 //!
 //! A shard with members counts the messages that they have not acknowledged. For the lanes that no member
 //! reads, a second query counts the messages after the stored progress.
-//!
-//! A *lane* is the part of a partition's messages that a group assigns to one member at a time.
 
 use super::lag::{Lag, LaneCursor, PartLag};
 use multibeam_model::Replica;

@@ -1,8 +1,8 @@
 //! The commands with which the home shard of a parent fills its children during a change of the classes.
 //!
-//! The parent divides each snapshot chunk of its own replica. A child gets its *piece*, which has the topics
-//! that move to it, together with the part of the chunk that is *common* to all children. None of this leaves
-//! the node.
+//! The parent divides each snapshot chunk of its own replica. A child gets the piece with the topics that
+//! move to it, together with the part of the chunk that all children have in common. None of this leaves the
+//! node.
 
 use multibeam_model::class::{PartitionId, PlanId};
 use multibeam_model::entry::Entry;
@@ -53,7 +53,7 @@ pub(crate) struct Common {
     pub(crate) to: Offset,
     /// Whether the parent had committed nothing after `to`.
     pub(crate) is_at_end: bool,
-    /// The highest head, up to `to`, of the topics that the parent has evicted as a whole.
+    /// The highest end offset, up to `to`, of the topics that the parent has evicted as a whole.
     pub(crate) evicted_to: Offset,
     /// For children on disk: up to here, even a topic that they know may lack messages.
     pub(crate) unnamed_to: Offset,
@@ -62,10 +62,10 @@ pub(crate) struct Common {
     /// Whether the chunk covers a damaged block whose messages no replica had.
     pub(crate) is_incomplete: bool,
     /// Set if a parent in memory may have evicted topics with messages after `from`, and now and then while
-    /// its budgets evict anything. It then has the sorted heads, as of `from`, of all topics that the parent
-    /// still knows from before.
+    /// its budgets evict anything. It then has the sorted end offsets, as of `from`, of all topics that the
+    /// parent still knows from before.
     pub(crate) intact_heads: Option<Vec<Offset>>,
-    /// Some of those heads, sorted, each with the offset up to which the parent has evicted that topic.
+    /// Some of those end offsets, sorted, each with the offset up to which the parent has evicted that topic.
     pub(crate) shortened: Vec<(Offset, Offset)>,
     /// Set if values were deleted since `from`: the sorted offsets of all values up to `to`.
     pub(crate) kept_values: Option<Vec<Offset>>,

@@ -126,7 +126,7 @@ pub enum QueryResult {
     Commits(BTreeMap<PartitionId, Position>),
     Saves {
         /// An MQTT client has connected since the start. Its session may wait for
-        /// [`multibeam_shard::SESSION_SAVE_DELAY`] before it is saved.
+        /// `SESSION_SAVE_DELAY` before it is saved.
         has_had_mqtt_clients: bool,
         /// A save may be in progress. If none is, no save is queued either.
         is_saving: bool,

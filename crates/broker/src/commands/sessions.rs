@@ -45,9 +45,9 @@ pub struct StoredSessionRow {
     /// Messages that were sent and not acknowledged. The cursors are past them.
     pub in_flight: usize,
     pub subscriptions: Vec<StoredSubscription>,
-    /// The topic of its record.
+    /// The topic of its owned value.
     pub topic: SmolStr,
-    /// The topics of the records that keep its shared subscriptions alive.
+    /// The topics of the owned values that keep its shared subscriptions alive.
     pub holds: Vec<SmolStr>,
     /// The topic and the body of the message that closes its connection.
     pub eviction: Option<(SmolStr, Vec<u8>)>,

@@ -1,9 +1,9 @@
-//! The commands that the shards of a node exchange at a *switch*, which is a change of the classes that moves
+//! The commands that the shards of a node exchange at a switch, which is a change of the classes that moves
 //! topics to other partitions.
 //!
 //! The runtime tells each shard of a switch at another moment. What a shard sends after its switch lacks the
-//! moved topics, and a receiver that has not switched would mistake it for all of the parent (G5).
-//! So the first command to each shard after a switch is a *marker*, [`Switched`], which has the new routes.
+//! moved topics, and a receiver that has not switched would mistake it for all of the parent (G5). So the
+//! first command to each shard after a switch is the marker [`Switched`], which has the new routes.
 
 use super::Outbox;
 use super::command::{Attempt, PublishResult, ShardCommand};

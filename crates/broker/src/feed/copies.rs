@@ -63,7 +63,7 @@ impl FeedsState {
 
 impl Feeds<'_> {
     /// Follows a topic log unless that is done already. `cursor` is where a new subscription resumes. If it
-    /// is past the head here, the state is requested again, because the client may have got further on
+    /// is past the end offset here, the state is requested again, because the client may have got further on
     /// another shard. Returns the number of replies that have to arrive before the subscription can rely on
     /// the state.
     pub fn follow(&mut self, slot: LogSlot, cursor: Option<Position>) -> u8 {
@@ -159,8 +159,8 @@ impl Feeds<'_> {
     }
 
     /// Whether one more request to follow, or to check a cursor, may be open. An answer can take long, for
-    /// example while a partition has no record, so these requests leave a quarter of the reply slots to
-    /// publishes.
+    /// example while a partition has no partition state, so these requests leave a quarter of the reply slots
+    /// to publishes.
     fn may_follow(&self, to: ShardId) -> bool {
         let replies = self.turn.config.ring_replies;
         self.state.unanswered_follows[usize::from(to.0)] < replies - replies / 4

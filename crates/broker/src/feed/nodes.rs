@@ -4,8 +4,8 @@
 //! Each node has a queue of the logs with messages for it, ordered by the offset of the next message. So it
 //! gets the messages of a partition in order, and each of them once, however many of its copies need it.
 //!
-//! Besides messages, a log may send a *loss*, which says that its messages up to a position are gone, or a
-//! *progress*, which says that it has no further message up to a position.
+//! Besides messages, a log may report that its messages up to a position are lost. It may also report its
+//! progress: a position up to which it has no further message.
 
 use super::readers::Follow;
 use super::scans::Task;

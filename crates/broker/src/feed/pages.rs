@@ -4,9 +4,8 @@
 //! page, or with `None` if no replica can serve it at the moment. A shard has only a few requests open at a
 //! time, which bounds the queues here as long as the other nodes observe the same limit.
 //!
-//! A *page* is a batch of the retained messages of a topic or filter after a position, for a subscription
-//! that is before its topic log. A *replay* is the part of the stored messages that a subscription has asked
-//! to begin with.
+//! A page has retained messages of a topic or filter after a position, for a subscription whose cursor is
+//! before the start of its topic log.
 
 use super::shared_entries::copy_entry;
 use super::{Feeds, FeedsState};

@@ -1,11 +1,11 @@
 //! Proxy: the home shard of a partition on a node that has no in-sync replica of it.
 //!
-//! Its *proxied* topic logs follow those of an upstream node, and its subscribers and readers use them like
-//! the logs of a replica. Positions are the same on all nodes, so they can switch between the two logs at any
-//! time: when this node gets a replica, and when it loses it.
+//! Its topic logs follow those of an upstream node, and its subscribers and readers use them like the logs of
+//! a replica. Positions are the same on all nodes, so they can switch between the two logs at any time: when
+//! this node gets a replica, and when it loses it.
 //!
-//! During such a switch, the log that is left is *superseded*. It is the *predecessor* of the other one until
-//! its subscribers and readers have moved.
+//! During such a change, the old log stays as the predecessor of the new one until its subscribers and
+//! readers have moved.
 //!
 //! A proxy follows only the topics and filters that its clients have subscribed to, and not the whole
 //! partition. So each filter is matched once for all nodes, and links reuse the code that feeds other shards.
@@ -259,7 +259,8 @@ impl Feeds<'_> {
     /// Chooses the node whose logs a proxy follows, which may be no node at all. If the node changes, the
     /// former one is told to stop sending, and all proxied logs are requested anew.
     pub fn choose_upstream(&mut self, partition: PartitionId) {
-        // The record names the in-sync replicas, so nothing can be chosen before the cluster has written one.
+        // The partition state names the in-sync replicas, so nothing can be chosen before the cluster has
+        // written one.
         let Some(record) = self.turn.routes().record(partition) else { return };
         if !self.partitions.is_proxy(partition) {
             return;
@@ -353,9 +354,9 @@ impl Feeds<'_> {
         (!changes.is_empty()).then_some(PeerMessage::Follow(changes))
     }
 
-    /// Ends the node readers of a superseded log, and opens its replacement. Returns the name if subscribers
-    /// have to move. A log without subscribers and readers is released instead. Called for each superseded
-    /// log by the scan that [`FeedsState::begin_switch`] starts.
+    /// Ends the node readers of a log that is being replaced, and opens its replacement. Returns the name if
+    /// subscribers have to move. A log without subscribers and readers is released instead. Called for each
+    /// such log by the scan that [`FeedsState::begin_switch`] starts.
     pub(super) fn switch(&mut self, slot: LogSlot) -> Option<TopicLogName> {
         self.end_node_readers(slot);
         if self.logs[slot].is_idle() {

@@ -3,8 +3,8 @@
 //!
 //! No message is queued for a reader. It has a cursor in the log, which waits while the ring is full.
 //!
-//! A *reader* is another shard or node that keeps a *copy* of a log. The *watermark* of a partition tells a
-//! shard that its copies will get no further message before that position.
+//! The watermark of a partition tells a shard that its copies will get no further message before that
+//! position.
 
 use super::proxy::Reach;
 use super::{Feeds, Opener};
@@ -120,9 +120,9 @@ impl Feeds<'_> {
         if follow.is_of_node() {
             self.logs.keep_for_nodes(slot);
         }
-        // The reader starts its subscriptions at the head in the answer, so that has to be known. A replica
-        // that has just started may still have to commit old messages from its disk, which would then look
-        // like new ones.
+        // The reader starts its subscriptions at the end offset in the answer, so that has to be known. A
+        // replica that has just started may still have to commit old messages from its disk, which would then
+        // look like new ones.
         if !self.logs[slot].has_state() || self.partitions.awaits_restored_tail(&self.logs[slot]) {
             return self.state.unanswered.push(follow);
         }

@@ -163,7 +163,7 @@ impl Feeds<'_> {
             current.into_iter().chain(self.logs.next_outdated(partition, from)).min()
         };
         match task {
-            // A switch visits the superseded logs.
+            // A switch visits the logs that are being replaced.
             Task::Switch if self.partitions.is_proxy(partition) => next_of_replica(),
             Task::Switch | Task::FollowAgain => self.logs.next_proxied(partition, from),
             Task::Unfollow(_) | Task::WakeWaiting => next_of_replica(),

@@ -7,15 +7,15 @@
 //!
 //! * On the home shard of a replica, the watermark is the last committed message.
 //! * On the home shard of a proxy, it comes with the last message that the upstream node had to send.
-//! * On any other shard, it is a message that the home shard has marked, or a command that follows the
-//!   unmarked ones.
+//! * On any other shard, it is a message that the home shard has flagged as such, or a command that follows
+//!   the unflagged ones.
 //!
 //! A watermark stands still for as long as any log lags, and another user can cause that. A client that has
 //! waited for some time therefore requests the progress of its own logs instead, see
 //! `subscription/order_waits.rs`.
 //!
 //! A shard without recent messages has an old watermark. Shortly before a split, that of each parent is
-//! therefore *announced* to all shards. It tells them that their quiet subscriptions lack nothing up to the
+//! therefore announced to all shards. It tells them that their quiet subscriptions lack nothing up to the
 //! seal, so that those continue in the children without a page, see `subscription/migration.rs`.
 
 use super::{Feeds, FeedsState};
@@ -126,7 +126,7 @@ impl FeedsState {
 }
 
 impl Feeds<'_> {
-    /// Sends the watermarks that are owed to the shards that have got all their messages. Called once per
+    /// Sends the watermarks that are due for the shards that have got all their messages. Called once per
     /// turn.
     pub(crate) fn send_watermarks(&mut self) {
         self.end_finished_reroutes();
@@ -200,9 +200,9 @@ impl Feeds<'_> {
         });
     }
 
-    /// Asks the source of a copy for its progress. Returns false if the ring has no free slot, so that the
-    /// caller has to try again. A request for another node is dropped if it cannot be sent, because its
-    /// client repeats it. The *progress* of a log is a position up to which it has no further message.
+    /// Asks the source of a copy for its progress: a position up to which it has no further message. Returns
+    /// false if the ring has no free slot, so that the caller has to try again. A request for another node is
+    /// dropped if it cannot be sent, because its client repeats it.
     pub(crate) fn request_progress(&mut self, slot: LogSlot) -> bool {
         let log = &self.logs[slot];
         if log.is_proxied() {

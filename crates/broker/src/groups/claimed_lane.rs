@@ -1,8 +1,7 @@
 //! A lane of a group that this shard owns or wants to own: its progress, and the member that reads it.
 //!
-//! That member is the *consumer* of the lane. When the lane has to move, it is *revoked*: the consumer gets
-//! no further messages, and has some time to acknowledge those that it has. See [`Records`] for the claim on
-//! the record of the progress.
+//! When the lane has to move, it is revoked: its consumer gets no further messages, and has some time to
+//! acknowledge those that it has. See [`Records`] for the claim on the stored progress.
 
 use super::inheritance::Inheritance;
 use super::lane_key::LaneKey;
@@ -27,15 +26,15 @@ use tracing::{debug, warn};
 /// again.
 pub(super) const REVOKED_MAX: Duration = Duration::from_secs(5);
 
-/// The record of a lane is read this often before it is taken from its owner. That takes about twice
+/// The owned value of a lane is read this often before it is taken from its owner. That takes about twice
 /// [`REVOKED_MAX`].
 const PATIENCE: u8 = 56;
 
 /// The pause after a claim or a write has failed for a reason that does not go away at once.
 const RETRY: Duration = Duration::from_millis(200);
 
-/// A lane that a split has added waits this long for the capacity for its record, before its member is
-/// refused. By then, the groups that have got all their new records have had their former ones deleted.
+/// A lane that a split has added waits this long for the capacity for its owned value, before its member is
+/// refused. By then, the groups that have got all their new owned values have had their former ones deleted.
 const CAPACITY_WAIT_MAX: Duration = Duration::from_mins(1);
 
 /// Maximum number of unacknowledged sends that are tracked separately; later ones are merged. A member's
@@ -66,7 +65,7 @@ pub(super) struct ClaimedLane {
     /// were evicted.
     is_late: bool,
     /// The highest position that any member is known to have acknowledged. It outlives a claim, because the
-    /// record may have been lost.
+    /// owned value may have been lost.
     progress: Option<Position>,
     /// What the former lanes of the group have acknowledged after that (G7).
     done: Vec<Done>,
@@ -86,7 +85,7 @@ pub(super) struct ClaimedLane {
     renew_at: Time,
     /// Nothing is claimed or saved before this time.
     paused_until: Time,
-    /// The error for the member, because there is no capacity for the record.
+    /// The error for the member, because there is no capacity for the owned value.
     refusal: Option<ErrorCode>,
     /// Since when it has waited for that capacity instead.
     waits_since: Option<Time>,
@@ -98,7 +97,7 @@ enum Ownership {
     #[default]
     Unclaimed,
     Claiming(ClaimId),
-    /// The record was taken in this generation of the partition that stores it.
+    /// The owned value was taken in this generation of the partition that stores it.
     Owned(ClaimId, Generation),
     /// The claim is closed or has failed, and is not done yet.
     Ending,
@@ -205,7 +204,7 @@ impl ClaimedLane {
         }
     }
 
-    /// Handles the event of its claim. Returns whether the lane has to be checked.
+    /// Handles an event of its claim. Returns whether the lane has to be checked.
     pub(super) fn handle_event(
         &mut self,
         id: ClaimId,
@@ -235,14 +234,14 @@ impl ClaimedLane {
                 // Only a new lane waits for a save, see `acquire_lane`.
                 return self.is_new;
             }
-            // Another shard has probably taken the record, which a write will show.
+            // Another shard has probably taken the owned value, which a write will show.
             ClaimEvent::Wanted => {
                 records.verify(id);
                 return false;
             }
-            // Another shard has the record, or it was lost. The next check revokes the consumer.
+            // Another shard has the owned value, or it was lost. The next check revokes the consumer.
             ClaimEvent::Lost => self.ownership = Ownership::Ending,
-            // Another shard has won the race for the record, so the next claim comes after a pause.
+            // Another shard has won the race for the owned value, so the next claim comes after a pause.
             ClaimEvent::Outrun => {
                 self.ownership = Ownership::Ending;
                 self.paused_until = turn.now + RETRY;
@@ -250,7 +249,7 @@ impl ClaimedLane {
             ClaimEvent::Refused(code) => {
                 // The last save is not stored, so it has to be repeated after the pause.
                 self.saving = None;
-                // The entries of `done` have made the record grow. Leaving them out only makes a later
+                // The entries of `done` have made the owned value grow. Leaving them out only makes a later
                 // owner repeat messages.
                 records.change_holder(id, |held| held.progress.done.clear());
                 self.paused_until = turn.now + RETRY;
@@ -260,7 +259,7 @@ impl ClaimedLane {
                 records.remove(id);
                 self.ownership = Ownership::Unclaimed;
             }
-            // A claim may open after the lane was released. The other event do not concern groups.
+            // A claim may open after the lane was released. The other events do not concern groups.
             ClaimEvent::Opened(_)
             | ClaimEvent::Adopted
             | ClaimEvent::Taken
@@ -296,7 +295,7 @@ impl ClaimedLane {
         records: &mut Records<HeldProgress>,
         turn: &mut Turn,
     ) {
-        // Only the owner may write the record.
+        // Only the owner may write the owned value.
         let Ownership::Owned(id, _) = self.ownership else { return };
         let lacks_mark =
             has_native_member && records.holder(id).is_some_and(|held| !held.progress.has_native_member);
@@ -347,16 +346,16 @@ struct History {
 }
 
 impl Services<'_> {
-    /// Takes the next steps for a lane. Returns when it has to be checked again, unless the event of its
-    /// claim will cause that.
+    /// Takes the next steps for a lane. Returns when it has to be checked again, unless an event of its claim
+    /// will cause that.
     ///
     /// It moves the progress over what is acknowledged and saves it, and then revokes, acquires or releases
     /// the lane as the assignment demands.
     pub(super) fn advance_claim(&mut self, key: &GroupKey, lane: LaneKey, now: Time) -> Option<Duration> {
         let groups = &mut self.state.groups;
         let group = groups.all.get_mut(key).expect("the group exists");
-        // Nothing moves while the assignment is outdated. The watch on the rosters schedules the group once
-        // it is current.
+        // Nothing moves while the assignment is outdated. The watch on the member lists schedules the group
+        // once it is current.
         let assigned = group.assigned.as_ref()?.get(&lane.id).filter(|_| group.lanes.contains(&lane));
         // This is `None` if the lane belongs to a member on another shard.
         let next = assigned.and_then(|member| group.members.get(member)).copied();
@@ -368,7 +367,7 @@ impl Services<'_> {
         // The members of a group that has begun wait for the disk, so that workers outlast its fault.
         let is_new = !group.has_begun && group.lanes_watch.is_none();
         let mut refusal = claim.refusal.take().filter(|code| is_new || !is_disk_fault(*code));
-        // For some time, they also wait for the records of the lanes that a split has given them (G9).
+        // For some time, they also wait for the owned values of the lanes that a split has given them (G9).
         if let Some(code) = refusal.filter(|_| !is_new && lane.version > 0 && claim.stored_version == 0) {
             if !std::mem::replace(&mut group.has_reported_wait, true) {
                 warn!(
@@ -404,7 +403,7 @@ impl Services<'_> {
                 let is_idle = consumer.sends.is_empty();
                 Some(if is_idle { claim.next_save(lane, self.turn).since(now) } else { SAVE_EACH })
             }
-            // The lane belongs to another member now, or this shard has lost its record.
+            // The lane belongs to another member now, or this shard has lost its owned value.
             (Some(_), _) => {
                 let Member { connection, subscription, .. } = claim.revoke(now)?;
                 debug!(group = %key, ?lane, client = ?connection, is_owned, "revoking a lane");
@@ -419,9 +418,9 @@ impl Services<'_> {
         }
     }
 
-    /// Takes the next step towards giving a lane to a member: it claims the record, gives a new lane its
+    /// Takes the next step towards giving a lane to a member: it claims the owned value, gives a new lane its
     /// first progress, and starts the consumer. Returns when it has to be checked again, or `None` if it
-    /// waits for event or for a watch.
+    /// waits for an event or for a watch.
     fn acquire_lane(&mut self, key: &GroupKey, lane: LaneKey, member: Member, now: Time) -> Option<Duration> {
         let groups = &mut self.state.groups;
         let group = groups.all.get_mut(key).expect("the group exists");
@@ -444,7 +443,7 @@ impl Services<'_> {
                     Ownership::Claiming(groups.records.claim(held, group.payer, patience, self.turn));
                 None
             }
-            // The event of the claim cause the next check.
+            // The events of the claim cause the next check.
             Ownership::Claiming(_) | Ownership::Ending => None,
             Ownership::Owned(id, generation) if claim.progress.is_none() => {
                 self.find_first_progress(key, lane, id, generation)
@@ -460,8 +459,8 @@ impl Services<'_> {
         }
     }
 
-    /// Gives a lane its first progress, as soon as that can be decided. The claim `id` has taken its record
-    /// in this `generation` of the partition that stores it. The result is that of `acquire_lane`.
+    /// Gives a lane its first progress, as soon as that can be decided. The claim `id` has taken its owned
+    /// value in this `generation` of the partition that stores it. The result is that of `acquire_lane`.
     fn find_first_progress(
         &mut self,
         key: &GroupKey,

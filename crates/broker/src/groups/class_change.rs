@@ -1,7 +1,7 @@
 //! What a group does when a change of the classes gives it other lanes (G7). Its members stay connected.
 //!
-//! The former lanes are revoked at once, and released as in any hand-over. Each new lane claims a record of
-//! its own, and takes its first progress from [`FormerLanes`].
+//! The former lanes are revoked at once, and released as in any hand-over. Each new lane claims an owned
+//! value of its own, and takes its first progress from [`FormerLanes`].
 
 use super::former_lanes::{FormerLanes, Step};
 use super::lane_key::LaneKey;

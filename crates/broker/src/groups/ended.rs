@@ -3,10 +3,10 @@
 //! All values of a group are in one partition. Each replica notes the groups whose values have changed, so
 //! that a new leader goes on where the former one has stopped. The leader deletes the progress if the group
 //! has no hold, no owner of a lane, and has never had a native member. Each deletion is conditional on its
-//! record being unchanged and on there being no hold, so it can't hit a new member.
+//! owned value being unchanged and on there being no hold, so it can't hit a new member.
 //!
-//! In the same way, it deletes the records of the former lanes of any group once all present lanes have taken
-//! their progress (G7).
+//! In the same way, it deletes the owned values of the former lanes of any group once all present lanes have
+//! taken their progress (G7).
 
 use super::GroupKey;
 use super::lane_key::LaneKey;
@@ -59,7 +59,7 @@ struct Candidate {
 }
 
 enum Verdict {
-    /// The group needs all its records, or nothing is left of it.
+    /// The group needs all its owned values, or nothing is left of it.
     Settled,
     /// A lane is not released or has no progress yet, or another node leads the partition.
     Later,
@@ -189,7 +189,8 @@ fn judge(key: &GroupKey, values: &Values, turn: &mut Turn) -> Verdict {
         return Verdict::Later;
     }
     let deletions = records.into_iter().map(|(value, record)| {
-        // A write without a record deletes the progress, if that is still the version that was examined.
+        // A write without an owned value deletes the progress, if that is still the version that was
+        // examined.
         let write = Write::<LaneProgress> { expected: Some(record.tag), record: None };
         let ttl = None;
         let mut deletion = write.message(value.topic().into(), value.user(), ttl);
@@ -203,9 +204,9 @@ fn judge(key: &GroupKey, values: &Values, turn: &mut Turn) -> Verdict {
 
 /// How far the present lanes of a group have taken over from the former ones.
 enum Succession {
-    /// There is no former lane, or a present one has no record yet. Its creation causes another check.
+    /// There is no former lane, or a present one has no owned value yet. Its creation causes another check.
     NotDue,
-    /// A present lane has a record without a position.
+    /// A present lane has an owned value without a position.
     InProgress,
     /// Each of these present lanes has a position.
     Complete(BTreeSet<LaneKey>),

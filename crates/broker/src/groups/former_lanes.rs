@@ -1,15 +1,15 @@
 //! [`FormerLanes`]: reads the final progress of the lanes that a group had before a change of the classes.
 //!
-//! Several new lanes, on any shards, may inherit from one former lane, so they can't claim its record. They
-//! watch the records of the group instead, and wait until the former owners have released them:
+//! Several new lanes, on any shards, may inherit from one former lane, so they can't claim its owned value.
+//! They watch the owned values of the group instead, and wait until the former owners have released them:
 //!
 //! ```text
-//!  read the stored records ─► publish a marker ─► read on up to the marker ─► await the releases
+//!  read the stored values ─► publish a marker ─► read on up to the marker ─► await the releases
 //! ```
 //!
 //! A read of last values may be outdated, but the marker arrives after all that was stored before it. No
-//! former lane can begin after it either. The marker has made the leader of the records switch to the new
-//! classes, and a shard has to do the same before it gets an answer from there (G5).
+//! former lane can begin after it either. The marker has made the leader of the owned values switch to the
+//! new classes, and a shard has to do the same before it gets an answer from there (G5).
 
 use super::GroupKey;
 use super::claimed_lane::REVOKED_MAX;
@@ -27,19 +27,19 @@ use multibeam_wire::SubscriptionId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// After this time a lane begins without the release of a former one, as it would take a record from its
-/// owner. What that owner has not stored is delivered again.
+/// After this time a lane begins without the release of a former one, as it would take an owned value from
+/// its owner. What that owner has not stored is delivered again.
 const RELEASE_MAX: Duration = REVOKED_MAX.saturating_mul(2);
 
 /// A marker is only needed until its own shard has read it.
 const MARKER_TTL: Duration = Duration::from_mins(1);
 
-/// A random number. It is shorter than the tag of a record, so that no reader takes it for one.
+/// A random number. It is shorter than the tag of an owned value, so that no reader takes it for one.
 type Marker = [u8; 7];
 
 #[derive(Debug)]
 pub(super) struct FormerLanes {
-    /// The watch on the records of the group.
+    /// The watch on the owned values of the group.
     pub(super) watch: SubscriptionId,
     phase: Phase,
     records: BTreeMap<LaneKey, Record<LaneProgress>>,
@@ -59,7 +59,7 @@ pub(super) enum Step {
     PublishMarker(Message),
     /// A lane may be able to begin.
     CheckLanes,
-    /// A change of a record may have been missed, so a new watch has to replace this one.
+    /// A change of an owned value may have been missed, so a new watch has to replace this one.
     ReadAgain,
 }
 
@@ -86,7 +86,7 @@ impl FormerLanes {
                 let topic = marker_topic(key, turn.routes().own.node, turn.setup.id);
                 Step::PublishMarker(Message { topic, properties, body: marker.into(), producer: None })
             }
-            // The watch has moved to another partition, because the class of the records was split.
+            // The watch has moved to another partition, because the class of the owned values was split.
             (Watched::Current, Phase::AwaitingMarker(_) | Phase::AwaitingReleases(_)) => Step::Nothing,
             (Watched::Message(body), Phase::AwaitingMarker(marker)) if *body == marker => {
                 self.phase = Phase::AwaitingReleases(turn.now + RELEASE_MAX);
@@ -98,7 +98,8 @@ impl FormerLanes {
     }
 
     fn handle_record(&mut self, body: &[u8], present: &BTreeSet<LaneKey>) -> Step {
-        // A lane that is released before it has a progress deletes its record, and a deletion names no lane.
+        // A lane that is released before it has a progress deletes its owned value, and a deletion names no
+        // lane.
         if body.is_empty() && self.records.values().any(|record| record.content.start().is_none()) {
             return Step::ReadAgain;
         }

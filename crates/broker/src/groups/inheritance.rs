@@ -62,7 +62,8 @@ impl Inheritance {
     }
 }
 
-/// For each lane that the records mention, the highest position up to which its messages are acknowledged.
+/// For each lane that the owned values mention, the highest position up to which its messages are
+/// acknowledged.
 fn done_to(records: &[&LaneProgress], classes: &ClassSet) -> BTreeMap<Lane, Position> {
     let decided = records.iter().filter(|record| record.position.is_some());
     let first_version = decided.map(|record| record.lane.version).min();
@@ -84,7 +85,7 @@ fn done_to(records: &[&LaneProgress], classes: &ClassSet) -> BTreeMap<Lane, Posi
     done_to
 }
 
-/// The position at which each present lane of a group would begin, from all records of that group.
+/// The position at which each present lane of a group would begin, from all owned values of that group.
 pub(super) fn present_progress(
     records: Vec<LaneProgress>,
     text: &str,

@@ -1,7 +1,7 @@
-//! [`LaneKey`]: a lane between two changes of its partition. Each has a record of its own (G7).
+//! [`LaneKey`]: a lane between two changes of its partition. Each has an owned value of its own (G7).
 //!
-//! A partition that stays after a split needs new records too. Its lanes pass the offsets of the topics that
-//! have moved without delivering them, so their later progress must not count for the children.
+//! A partition that stays after a split needs new owned values too. Its lanes pass the offsets of the topics
+//! that have moved without delivering them, so their later progress must not count for the children.
 
 use multibeam_model::class::{ClassSet, GroupOrder, Lane, LaneId, PartitionId};
 use multibeam_wire::Position;

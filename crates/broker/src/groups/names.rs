@@ -22,7 +22,7 @@ pub(super) fn key_of(
     order: GroupOrder,
     kind: MemberKind,
 ) -> Result<GroupKey, ErrorCode> {
-    // The rosters of a group on internal topics would be messages of that group.
+    // The member lists of a group on internal topics would be messages of that group.
     if is_internal(text) {
         return Err(ErrorCode::TopicReserved);
     }

@@ -1,4 +1,4 @@
-//! [`LaneProgress`]: the record of one lane of a group.
+//! [`LaneProgress`]: the owned value of one lane of a group.
 
 #[cfg(test)]
 mod tests;
@@ -35,7 +35,7 @@ pub(super) struct LaneProgress {
     /// Until then, where the lane begins if it inherits nothing. A shared subscription sets it, because it
     /// can't tell whether a group that it has found held has former lanes.
     pub(super) fallback: Option<Position>,
-    /// What the former lanes of the group have acknowledged after `position` (G7). Their own records are
+    /// What the former lanes of the group have acknowledged after `position` (G7). Their own values are
     /// therefore not needed once each new lane has a position.
     pub(super) done: Vec<Done>,
     /// The topic or filter, which `multibeam groups` shows for a group without members.
@@ -57,12 +57,12 @@ impl LaneProgress {
         Record::decode(body).map(|record| record.content).filter(Self::is_valid)
     }
 
-    /// A record that can't be decoded has the default content.
+    /// An owned value that can't be decoded has the default content.
     pub(super) fn is_valid(&self) -> bool {
         !self.text.is_empty()
     }
 
-    /// Where the next owner begins, as far as this record alone can tell.
+    /// Where the next owner begins, as far as this owned value alone can tell.
     pub(super) fn start(&self) -> Option<Position> {
         self.position.or(self.fallback)
     }
@@ -185,8 +185,8 @@ impl Holder for HeldProgress {
         &self.progress
     }
 
-    /// The owner writes the record again before it expires. So it needs no adoption if its node leaves the
-    /// cluster.
+    /// The owner writes the owned value again before it expires. So it needs no adoption if its node leaves
+    /// the cluster.
     fn ttl(&self, _record: &Record<LaneProgress>, turn: &Turn) -> Option<Duration> {
         Some(turn.config.group_expiry)
     }

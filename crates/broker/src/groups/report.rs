@@ -57,7 +57,7 @@ impl Services<'_> {
             .filter_map(|(_, value)| Some((key_in(value.topic()), LaneProgress::of_record(value.body())?)))
             .filter(|(_, record)| record.start().is_some())
             .peekable();
-        // The records of a group follow each other. A lane without one may inherit from the others.
+        // The owned values of a group follow each other. A lane without one may inherit from the others.
         while let Some((key, first)) = stored.next() {
             let name = GroupName::new(name_of(key), &first.text, order_of(key));
             let others = std::iter::from_fn(|| stored.next_if(|(other, _)| *other == key));

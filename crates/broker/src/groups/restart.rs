@@ -84,8 +84,8 @@ impl Restart {
         for (lane, start) in &mut self.lanes {
             let found = start.found.take();
             let position = Some(start.position);
-            // A lane never moves back, and the members of a held group are owed what its progress has not
-            // passed.
+            // A lane never moves back, and the members of a held group still have to get what its progress
+            // has not passed.
             if found.is_some_and(|found| found.position >= position || is_held) {
                 continue;
             }

@@ -1,8 +1,8 @@
 //! Events that concern all clients: a revocation, a redirect, the stop of the node, or many tokens that
 //! expire together. Their work is spread over turns, so that the other clients do not wait for it.
 //!
-//! To *dismiss* a client is to end its subscriptions at once, and to close it later, no faster than admission
-//! can take it back.
+//! When such an event affects a client, its subscriptions end at once. It is closed later, no faster than
+//! admission can take it back, see `Dismissals`.
 
 use super::{Broker, Halted};
 use crate::subscription::Dismissal;
@@ -108,7 +108,7 @@ impl Broker<'_> {
     }
 
     /// Closes a client if all have to be closed. Otherwise it is touched, so that its protocol finds the
-    /// redirect that it owes.
+    /// redirect that it has to send.
     fn announce(&mut self, id: ConnectionId) {
         match self.services.clients.close_code_for_all() {
             Some(code) => self.close(id, code),

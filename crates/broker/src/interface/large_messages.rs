@@ -1,7 +1,5 @@
 //! Messages that a protocol receives or sends in pieces. See
 //! [`LargeBodies`](crate::clients::large_bodies::LargeBodies).
-//!
-//! An *upload* is the part of a large message that a client has sent so far.
 
 use super::Broker;
 use crate::clients::large_bodies::Upload;

@@ -1,8 +1,7 @@
 //! Publishes of clients: checks them, and passes them to the home shards of their topics.
 //!
-//! The *home shard* of a topic is the shard of this node that handles its partition. A publish with *keys*
-//! has a template for its topic, and stands for one message for each key. Each user also has *windows*, which
-//! limit the bytes of its publishes that have no result yet.
+//! A publish with keys has a template for its topic, and stands for one message for each key. The windows of
+//! each user limit the bytes of its publishes that have no result yet.
 
 use super::{Broker, Halted, Ordered};
 use crate::clients::{Client, Stall, UserWindow};
@@ -23,8 +22,8 @@ use smol_str::SmolStr;
 
 const _: () = assert!(multibeam_token::SUBJECT_BYTES_MAX <= limits::SENDER_BYTES_MAX);
 
-/// A split gives the subscriptions of an MQTT session further cursors, and must not make its record too large
-/// (G9). This is enough for more than ten filters over the most partitions that a cluster can have.
+/// A split gives the subscriptions of an MQTT session further cursors, and must not make its owned value too
+/// large (G9). This is enough for more than ten filters over the most partitions that a cluster can have.
 const SESSION_RECORD_BYTES_MAX: usize = 1 << 20;
 
 /// The keys of a publish that have one home shard.
@@ -237,7 +236,7 @@ impl Broker<'_> {
         Ok(self.refuse(id, credit, PublishRefusal::of_attempt(code, may_be_stored), now))
     }
 
-    /// The node's own messages have to fit into a frame, except for the record of a session.
+    /// The node's own messages have to fit into a frame, except for the owned value of a session.
     #[inline]
     fn is_too_large(&self, id: ConnectionId, publish: &Publish<'_>) -> bool {
         if self.services.clients[id.slot].is_trusted() {

@@ -11,7 +11,7 @@ use multibeam_model::{ConnectionId, Time};
 use multibeam_wire::{ErrorCode, SubscriptionId};
 
 impl Broker<'_> {
-    /// The means to publish and watch through the internal client, and to own records.
+    /// The means to publish and watch through the internal client, and to own values.
     pub fn service_context(&mut self) -> ServiceContext<'_> {
         self.services.context()
     }

@@ -68,7 +68,7 @@ impl Queries<'_> {
         true
     }
 
-    /// Returns whether all sessions are examined. Each counts only on the leader of its record.
+    /// Returns whether all sessions are examined. Each counts only on the leader of its owned value.
     fn count_sessions(&mut self, request: &EstimateRequest, scan: &mut EstimateScan, work_max: u64) -> bool {
         let Services { logs, turn, .. } = &mut self.shard;
         let (first, examined) = scan.sessions_to.clone();

@@ -148,8 +148,8 @@ impl Draft {
 impl Queries<'_> {
     /// Continues the search for the open sessions of a client. Returns whether it is complete.
     ///
-    /// It works for one share of the turn, and adds them to `query.found`. A *session* is an admitted
-    /// connection here.
+    /// It works for one share of the turn, and adds them to `query.found`. Here, "session" means an admitted
+    /// connection.
     pub(super) fn find_sessions(&mut self, client: &ClientName, query: &mut OpenQuery) -> bool {
         let work_max = self.shard.turn.end_of_share();
         while self.shard.turn.work < work_max
@@ -176,8 +176,8 @@ impl Queries<'_> {
     /// Builds the report from the delivery history, the open subscriptions, and the `last` retained messages
     /// of the topic.
     ///
-    /// `open` are the connections that [`Queries::find_sessions`] has found. The report has one *span* for
-    /// each subscription that gets the topic, with the positions that it has covered.
+    /// `open` are the connections that [`Queries::find_sessions`] has found. The report has the range of
+    /// positions that each subscription to the topic has covered.
     pub(super) fn report(
         &mut self,
         client: &ClientName,

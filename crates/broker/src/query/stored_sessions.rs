@@ -1,4 +1,4 @@
-//! The persistent sessions of MQTT whose records are in the partitions that this shard leads.
+//! The persistent sessions of MQTT whose owned values are in the partitions that this shard leads.
 
 use super::{INTERNAL_PREFIX, Queries};
 use crate::commands::sessions::{SessionList, StoredSessionRow};

@@ -1,8 +1,8 @@
-//! [`Claim`]: one period in which a shard owns a record. It has neither clocks nor topics, so that a model
-//! can explore all its interleavings.
+//! [`Claim`]: one period in which a shard owns a value. It has neither clocks nor topics, so that a model can
+//! explore all its interleavings.
 //!
 //! ```text
-//!                 ┌─ the record is in use: evict its owner ─┐
+//!                 ┌─ the value is in use: evict its owner ──┐
 //!                 ▼                                         │
 //!  Taking ──► Reading ──────────────────────────────────────┘
 //!    │  ▲ conflict │
@@ -16,7 +16,7 @@
 //!    can't write, and learns of its successor at its next attempt.
 //! 2. A message is only published after a write has marked it as due. So an owner that has been replaced
 //!    sends none.
-//! 3. A new owner publishes a due message, and removes it from the record, before its claim opens.
+//! 3. A new owner publishes a due message, and removes it from the owned value, before its claim opens.
 
 use super::Holder;
 use super::record::{Content, Owner, Record, Tag, Write};
@@ -26,8 +26,8 @@ use multibeam_model::routes::Membership;
 use multibeam_wire::{ErrorCode, Generation, Outcome};
 
 /// A due message is given up after so many refusals for lack of topics or of memory for values, which take
-/// about an hour. Its own record takes some of that capacity, so the messages of many records could otherwise
-/// wait for each other for ever.
+/// about an hour. Its own value takes some of that capacity, so the messages of many owned values could
+/// otherwise wait for each other for ever.
 const REFUSALS_MAX: u16 = 3_600;
 
 /// An operation that a claim requests. Only one is in progress at a time.
@@ -41,9 +41,9 @@ pub(crate) enum Operation<C> {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Event {
-    /// Another owner has to be asked to give up the record.
+    /// Another owner has to be asked to give up the owned value.
     Evict(Owner),
-    /// Another owner has to be told that it has lost the record.
+    /// Another owner has to be told that it has lost the owned value.
     Replaced(Owner),
     ClaimEvent(ClaimEvent),
 }
@@ -51,24 +51,25 @@ pub(crate) enum Event {
 /// What the service is told about its claim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum ClaimEvent {
-    /// The claim was begun for the record of a node that has left the cluster. It is closed from the start.
+    /// The claim was begun for the owned value of a node that has left the cluster. It is closed from the
+    /// start.
     Adopted,
     /// The first write of the claim is stored.
     Taken,
-    /// The claim is open, and its holder has the content of the former owner. The record is stored in this
-    /// generation of its partition.
+    /// The claim is open, and its holder has the content of the former owner. The owned value is stored in
+    /// this generation of its partition.
     Opened(Generation),
     /// The change with this version is stored.
     Saved(u32),
-    /// Another claim wants the record of this open claim, or has taken it.
+    /// Another claim wants the owned value of this open claim, or has taken it.
     Wanted,
-    /// Another claim has won the race for the record, or may have taken it after a write with an unknown
+    /// Another claim has won the race for the owned value, or may have taken it after a write with an unknown
     /// outcome.
     Outrun,
-    /// The record has changed. Another claim has taken it, or it was deleted or lost.
+    /// The owned value has changed. Another claim has taken it, or it was deleted or lost.
     Lost,
-    /// There is no capacity for the record. An open claim stays open, but its last change is not stored. A
-    /// new claim goes on only if an earlier attempt may have been stored.
+    /// There is no capacity for the owned value. An open claim stays open, but its last change is not stored.
+    /// A new claim goes on only if an earlier attempt may have been stored.
     Refused(ErrorCode),
     /// The message that was due is stored.
     Published,
@@ -82,16 +83,16 @@ pub enum ClaimEvent {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Phase {
-    /// It writes itself into the record as the owner.
+    /// It writes itself into the owned value as the owner.
     Taking,
-    /// Its write has met another record, which it reads until it may take it.
+    /// Its write has met another owned value, which it reads until it may take it.
     Reading,
-    /// It owns the record, and publishes the message that the former owner has left as due.
+    /// It owns the value, and publishes the message that the former owner has left as due.
     Starting,
-    /// The service uses the record.
+    /// The service uses the owned value.
     Open,
-    /// The service has given it up. It stores the last content, publishes what is due, and releases the
-    /// record.
+    /// The service has given it up. It stores the last content, publishes what is due, and releases the owned
+    /// value.
     Closed,
     /// It has no further operations.
     Done,
@@ -117,18 +118,18 @@ pub struct Claim<H: Holder> {
     id: u64,
     holder: H,
     phase: Phase,
-    /// How many more times it waits for an owner that uses the record, before it takes the record from that
-    /// owner.
+    /// How many more times it waits for an owner that uses the owned value, before it takes the owned value
+    /// from that owner.
     patience: u8,
     /// The id of the claim that it has waited for.
     awaited: Option<u64>,
     /// One of its writes was stored.
     is_owner: bool,
-    /// The owner whose record is being taken, if its node is a member of the cluster.
+    /// The owner whose owned value is being taken, if its node is a member of the cluster.
     former: Option<Box<Owner>>,
-    /// The tag of the stored record.
+    /// The tag of the stored value.
     tag: Option<Tag>,
-    /// The stored record may differ from what it should be.
+    /// The stored value may differ from what it should be.
     is_dirty: bool,
     /// The version of the last change.
     version: u32,
@@ -136,7 +137,7 @@ pub struct Claim<H: Holder> {
 }
 
 impl<H: Holder> Claim<H> {
-    /// A new claim. It first assumes that there is no record.
+    /// A new claim. It first assumes that there is no owned value.
     pub(crate) const fn new(id: u64, holder: H, patience: u8) -> Self {
         Self {
             id,
@@ -153,9 +154,9 @@ impl<H: Holder> Claim<H> {
         }
     }
 
-    /// The claim that closes the record with this tag for a node that has left the cluster.
+    /// The claim that closes the owned value with this tag for a node that has left the cluster.
     pub(crate) fn adopt(id: u64, holder: H, tag: Tag) -> Self {
-        // It never reads the record, and so never waits for its owner.
+        // It never reads the owned value, and so never waits for its owner.
         let patience = 0;
         let mut claim = Self::new(id, holder, patience);
         claim.phase = Phase::Closed;
@@ -204,8 +205,8 @@ impl<H: Holder> Claim<H> {
     /// The operation counts as in progress from then on, until its result is passed to the claim. A refused
     /// one is returned again.
     pub(crate) fn poll(&mut self, membership: Membership, shard: u16) -> Option<Operation<H::Content>> {
-        // A successor may have given up the message, so a refused one is not repeated before the record is
-        // verified.
+        // A successor may have given up the message, so a refused one is not repeated before the owned value
+        // is verified.
         let is_refused = |pending: &mut Box<Pending<_>>| {
             pending.operation == Operation::Publish && !pending.is_sent && !pending.is_in_doubt
         };
@@ -221,8 +222,8 @@ impl<H: Holder> Claim<H> {
         Some(pending.operation.clone())
     }
 
-    /// Chooses a new operation: a read while another owner is in the way, a write if the stored record may be
-    /// outdated, or else the publish of a due message. `own` is this claim as the owner of a record.
+    /// Chooses a new operation: a read while another owner is in the way, a write if the stored value may be
+    /// outdated, or else the publish of a due message. `own` is this claim as the owner of a value.
     fn next_operation(&mut self, own: Owner) -> Option<Operation<H::Content>> {
         match self.phase {
             Phase::Done => return None,
@@ -231,12 +232,12 @@ impl<H: Holder> Claim<H> {
             Phase::Taking | Phase::Starting | Phase::Open => {}
         }
         let content = self.holder.content();
-        // A due message is only published once the stored record is up to date, and so lists it.
+        // A due message is only published once the stored value is up to date, and so lists it.
         if !std::mem::take(&mut self.is_dirty) {
             return content.has_due_message().then_some(Operation::Publish);
         }
         let is_in_use = !self.is_closed();
-        // A closed claim releases the record unless something is left to do, and deletes it unless the
+        // A closed claim releases the owned value unless something is left to do, and deletes it unless the
         // content is to be kept.
         let owner = (is_in_use || content.needs_owner()).then_some(own);
         let record = (owner.is_some() || content.is_kept()).then(|| Record {
@@ -251,9 +252,10 @@ impl<H: Holder> Claim<H> {
     /// Handles the result of [`Operation::Read`]. It may be outdated. `has_ended` tells whether a node has
     /// left the cluster.
     ///
-    /// `found` is `None` if there is no record. While another owner uses the record and patience is left, the
-    /// claim asks for its eviction and reads again. It ends if a third claim has taken the record meanwhile.
-    /// Otherwise its holder inherits the content, and it goes on to write itself into the record.
+    /// `found` is `None` if there is no owned value. While another owner uses the owned value and patience is
+    /// left, the claim asks for its eviction and reads again. It ends if a third claim has taken the owned
+    /// value meanwhile. Otherwise its holder inherits the content, and it goes on to write itself into the
+    /// owned value.
     pub(crate) fn handle_read(
         &mut self,
         found: Option<Record<H::Content>>,
@@ -265,8 +267,8 @@ impl<H: Holder> Claim<H> {
         if self.is_done() {
             return;
         }
-        // An owner whose node has left the cluster will not release the record, and one that has closed its
-        // claim has no newer content. So the claim waits for neither.
+        // An owner whose node has left the cluster will not release the owned value, and one that has closed
+        // its claim has no newer content. So the claim waits for neither.
         let former =
             found.as_ref().and_then(|found| found.owner).filter(|owner| !has_ended(owner.membership));
         let is_in_use = found.as_ref().is_some_and(|found| found.is_in_use);
@@ -345,14 +347,14 @@ impl<H: Holder> Claim<H> {
         let may_wait = is_closed && is_worth_waiting;
         let is_publish = pending.operation == Operation::Publish;
         // `ValueChanged` means that a condition has failed. For a message, a later one has superseded it. For
-        // a write, the record is not the version that was expected.
+        // a write, the owned value is not the version that was expected.
         if is_publish && code == ErrorCode::ValueChanged {
             self.end_message(ClaimEvent::Cancelled, events);
         } else if is_publish && is_full && !may_wait {
             self.drop_message(events);
         } else if code == ErrorCode::ValueChanged && self.phase == Phase::Taking && !pending.is_in_doubt {
-            // There is a record, or a newer one than was read. With a doubt, the claim must not go on: it may
-            // have been stored and replaced already, and its successor may have published its message.
+            // There is an owned value, or a newer one than was read. With a doubt, the claim must not go on:
+            // it may have been stored and replaced already, and its successor may have published its message.
             self.phase = Phase::Reading;
         } else if code == ErrorCode::ValueChanged {
             events.push(Event::ClaimEvent(if self.is_owner { ClaimEvent::Lost } else { ClaimEvent::Outrun }));
@@ -361,7 +363,7 @@ impl<H: Holder> Claim<H> {
             // The service has given up, and nothing of this claim is stored, so there is nothing to release.
             self.phase = Phase::Done;
         } else if is_full && !is_closed {
-            // An owner keeps its record with the former content, and a new claim has nothing to keep.
+            // An owner keeps its owned value with the former content, and a new claim has nothing to keep.
             if !self.is_owner {
                 self.phase = Phase::Done;
             }
@@ -373,8 +375,8 @@ impl<H: Holder> Claim<H> {
             if pending.is_in_doubt
                 && let Operation::Write(write) = &mut pending.operation
             {
-                // If the first attempt was stored, another claim may have taken and deleted the record since,
-                // and a repetition must not create it again.
+                // If the first attempt was stored, another claim may have taken and deleted the owned value
+                // since, and a repetition must not create it again.
                 write.forbid_creation();
             }
             // The claim has to learn the outcome of its write, but its client need not wait for that.
@@ -386,11 +388,11 @@ impl<H: Holder> Claim<H> {
         }
     }
 
-    /// A write has stored this record, or has deleted the record if that is `None`.
+    /// A write has stored this owned value, or has deleted the owned value if that is `None`.
     ///
     /// `version` is that of the last change in the write, and `generation` is that of the partition which has
     /// stored it. A former owner is told that it is replaced. The claim opens unless a message is still due,
-    /// and is done if the record has no owner any more.
+    /// and is done if the owned value has no owner any more.
     fn handle_stored(
         &mut self,
         record: Option<Record<H::Content>>,
@@ -405,7 +407,7 @@ impl<H: Holder> Claim<H> {
             events.push(Event::ClaimEvent(ClaimEvent::Taken));
         }
         let Some(record) = record.filter(|record| record.owner.is_some()) else {
-            // The write has released or deleted the record.
+            // The write has released or deleted the owned value.
             self.phase = Phase::Done;
             return;
         };
@@ -431,7 +433,7 @@ impl<H: Holder> Claim<H> {
         self.is_dirty = true;
     }
 
-    /// Writes the record again, which shows whether this claim still owns it, and stores the present
+    /// Writes the owned value again, which shows whether this claim still owns it, and stores the present
     /// membership of its node. A first write that is still in progress may name an earlier membership, so it
     /// is followed by another one too.
     pub(crate) fn verify(&mut self) {
@@ -443,23 +445,23 @@ impl<H: Holder> Claim<H> {
         self.pending.as_ref().is_some_and(|pending| matches!(pending.operation, Operation::Write(_)))
     }
 
-    /// Another claim wants the record, or has taken it.
+    /// Another claim wants the owned value, or has taken it.
     pub(crate) fn handle_eviction(&mut self, events: &mut Vec<Event>) {
         if self.phase == Phase::Open {
             events.push(Event::ClaimEvent(ClaimEvent::Wanted));
         } else {
-            // The service does not use the record, and so has nothing to give up. A write shows whether the
-            // record is taken.
+            // The service does not use the owned value, and so has nothing to give up. A write shows whether
+            // the owned value is taken.
             self.verify();
         }
     }
 
-    /// Begins to release the record. `change` makes the last change of the content, unless the claim can't
-    /// have stored anything.
+    /// Begins to release the owned value. `change` makes the last change of the content, unless the claim
+    /// can't have stored anything.
     pub(crate) fn close(&mut self, change: impl FnOnce(&mut H)) {
         let may_be_stored =
             self.pending.as_ref().is_some_and(|pending| pending.is_sent || pending.is_in_doubt);
-        // A claim that has never been in the record has nothing to release.
+        // A claim that has never been in the owned value has nothing to release.
         if matches!(self.phase, Phase::Reading | Phase::Done) || !(self.is_owner || may_be_stored) {
             self.phase = Phase::Done;
             return;

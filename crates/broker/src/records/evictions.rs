@@ -1,13 +1,13 @@
-//! [`Evictions`]: the messages with which a claim asks another owner to give up a record, or tells it that it
-//! has lost it.
+//! [`Evictions`]: the messages with which a claim asks another owner to give up an owned value, or tells it
+//! that it has lost it.
 //!
 //! ```text
-//!  $.NAME-NODE-SHARD.live.CLAIM     for a claim on that shard; NAME is that of the kind of record
+//!  $.NAME-NODE-SHARD.live.CLAIM     for a claim on that shard; NAME is that of the kind of value
 //! ```
 //!
-//! For a record, an eviction only speeds things up, and safety comes from the conditional writes. The holder
-//! of a [reservation](crate::partition::reservations) writes nothing, so it has to ask again after a gap
-//! in its evictions.
+//! For an owned value, an eviction only speeds things up, and safety comes from the conditional writes. The
+//! holder of a [reservation](crate::partition::reservations) writes nothing, so it has to ask again after a
+//! gap in its evictions.
 
 use super::ClaimId;
 use super::record::Owner;
@@ -44,8 +44,8 @@ pub struct Eviction {
     pub owner: Owner,
     /// The user of the claim that sends it.
     pub user: UserId,
-    /// The record is taken already. Such an eviction is repeated until it is stored, because an idle former
-    /// owner would otherwise never learn of its successor.
+    /// The owned value is taken already. Such an eviction is repeated until it is stored, because an idle
+    /// former owner would otherwise never learn of its successor.
     pub is_replaced: bool,
 }
 
@@ -79,8 +79,8 @@ pub struct Evictions {
     inbox: Option<Inbox>,
 }
 
-/// The topic and the body of the message that evicts the owner of a record. `name` is that of the kind of
-/// record.
+/// The topic and the body of the message that evicts the owner of a value. `name` is that of the kind of
+/// owned value.
 pub fn eviction_of(name: &str, Owner { membership, shard, claim }: Owner) -> (SmolStr, Vec<u8>) {
     (format_smolstr!("$.{name}-{:x}-{shard}.live.{claim:x}", membership.node.0), claim.to_be_bytes().into())
 }

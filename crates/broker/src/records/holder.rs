@@ -1,4 +1,4 @@
-//! [`Holder`]: what a service implements for its kind of record.
+//! [`Holder`]: what a service implements for its kind of owned value.
 
 use super::record::{Content, Record};
 use crate::services::orphans::Rules;
@@ -10,7 +10,7 @@ use smol_str::SmolStr;
 use std::fmt::Debug;
 use std::time::Duration;
 
-/// The state of one claim that depends on the kind of its record.
+/// The state of one claim that depends on the kind of its owned value.
 pub trait Holder: Debug + Sized {
     type Content: Content;
 
@@ -27,27 +27,27 @@ pub trait Holder: Debug + Sized {
     /// The counter for its writes.
     const WRITES: Option<Stat> = None;
 
-    /// Which records are adopted after their node has left the cluster. Otherwise they wait for their next
-    /// claim.
+    /// Which owned values are adopted after their node has left the cluster. Otherwise they wait for their
+    /// next claim.
     const ORPHANS: Option<Rules> = None;
 
-    /// The topic whose last value is the record.
+    /// The topic whose last value is the owned one.
     fn topic(&self) -> SmolStr;
 
-    /// What the record should contain.
+    /// What the owned value should contain.
     fn content(&self) -> &Self::Content;
 
-    /// The time to live of a record that is written now.
+    /// The time to live of an owned value that is written now.
     fn ttl(&self, record: &Record<Self::Content>, turn: &Turn) -> Option<Duration>;
 
-    /// Takes what it needs from the record that the claim is about to replace. `is_in_use` is true if its
-    /// owner has not given it up, although its node is in the cluster. If the record changes first, a later
-    /// call has to replace the effect of this one.
+    /// Takes what it needs from the owned value that the claim is about to replace. `is_in_use` is true if
+    /// its owner has not given it up, although its node is in the cluster. If the owned value changes first,
+    /// a later call has to replace the effect of this one.
     fn inherit(&mut self, found: Self::Content, is_in_use: bool);
 
-    /// The holder that closes an *orphan*, which is a record whose owner's node has left the cluster, see
-    /// [`Holder::ORPHANS`]. The arguments are the topic and the content of that record. With `None`, the
-    /// record is left alone.
+    /// The holder that closes an owned value whose owner's node has left the cluster, see
+    /// [`Holder::ORPHANS`]. The arguments are the topic and the content of that owned value. With `None`, the
+    /// owned value is left alone.
     fn adopt(_topic: &str, _content: Self::Content, _now: Time) -> Option<Self> {
         None
     }

@@ -1,6 +1,6 @@
-//! A model of one record. It explores all interleavings of real claims with a store that delays, loses and
-//! repeats their operations and answers reads with an old value, while evictions are lost and nodes crash.
-//! Each kind of record adds its users and its checks as an [`Application`].
+//! A model of one owned value. It explores all interleavings of real claims with a store that delays, loses
+//! and repeats their operations and answers reads with an old value, while evictions are lost and nodes
+//! crash. Each kind of owned value adds its users and its checks as an [`Application`].
 
 #![allow(clippy::unwrap_used, reason = "only tests use it")]
 
@@ -18,13 +18,13 @@ use std::fmt::Debug;
 use std::hash::{Hash, Hasher};
 use std::time::Duration;
 
-/// Two users, each on a node of its own, and then the node that adopts records.
+/// Two users, each on a node of its own, and then the node that adopts owned values.
 pub const USERS: usize = 2;
 pub const ADOPTER: usize = USERS;
 
 pub type Stored<A> = Record<<<A as Application>::Holder as Holder>::Content>;
 
-/// One kind of record with what its users have seen. Actors are known by their index.
+/// One kind of owned value with what its users have seen. Actors are known by their index.
 pub trait Application: Clone + Debug + Hash {
     type Holder: Holder + Clone + Hash;
     /// What a user knows while its claim lasts.
@@ -35,16 +35,16 @@ pub trait Application: Clone + Debug + Hash {
     /// Adds the steps that the user of a claim can take, unless that is done or has crashed.
     fn user_steps(world: &World<Self>, at: usize, steps: &mut Steps<'_, Self>);
 
-    /// Handles the event for a user that is active.
+    /// Handles an event for a user that is active.
     fn handle_event(world: &mut World<Self>, at: usize, claim_event: ClaimEvent);
 
-    /// An actor is about to replace the stored record.
+    /// An actor is about to replace the stored value.
     fn check_write(world: &mut World<Self>, at: usize, record: Option<&Stored<Self>>);
 
     /// Nothing more can happen.
     fn check_end(world: &World<Self>);
 
-    /// The holder that adopts a record, if records of this kind are adopted.
+    /// The holder that adopts an owned value, if owned values of this kind are adopted.
     fn adopt(&self, _record: &Stored<Self>) -> Option<Self::Holder> {
         None
     }
@@ -378,7 +378,7 @@ pub fn after_writes(holder: impl Holder, results: &[SendResult]) -> (bool, Optio
     (claim.is_done(), claim_event)
 }
 
-/// Closes an open claim with this change, and gives its next operations these results. Returns the event
+/// Closes an open claim with this change, and gives its next operations these results. Returns the events
 /// since it was closed.
 pub fn after_close<H: Holder>(
     holder: H,

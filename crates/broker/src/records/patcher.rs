@@ -1,12 +1,11 @@
-//! [`Patcher`]: decides whether a write of a record is sent whole or as a
-//! [patch](crate::log::patch).
+//! [`Patcher`]: decides whether a write of an owned value is sent whole or as a [patch](crate::log::patch).
 //!
 //! The claim does not know of patches. A write has the same tag in both forms, so it may be repeated in the
 //! other one.
 //!
-//! A record is written whole if the patch would have more than a quarter of its size, if no client waits for
-//! the save, and when the owner changes. So a released record has no patch. A whole write that replaces a
-//! patch needs no further budget, so a full budget never prevents a release or a takeover.
+//! An owned value is written whole if the patch would have more than a quarter of its size, if no client
+//! waits for the save, and when the owner changes. So a released value has no patch. A whole write that
+//! replaces a patch needs no further budget, so a full budget never prevents a release or a takeover.
 
 use super::record::has_same_owner;
 use crate::log::patch::{self, BASE_BYTES_MIN};
@@ -19,7 +18,7 @@ const BASE_AGE_MAX: Duration = Duration::from_mins(1);
 
 #[derive(Debug, Default)]
 pub(super) struct Patcher {
-    /// `None` for a claim whose record has always been small.
+    /// `None` for a claim whose owned value has always been small.
     large: Option<Box<Large>>,
 }
 

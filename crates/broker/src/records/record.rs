@@ -20,29 +20,29 @@ use std::hash::Hash;
 use std::num::NonZeroU64;
 use std::time::Duration;
 
-/// Identifies one version of a record. It is the first eight bytes of the stored value, so a conditional
-/// publish can refer to it.
+/// Identifies one version of an owned value. It is the first eight bytes of the stored value, so a
+/// conditional publish can refer to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Tag {
     bits: NonZeroU64,
 }
 
-/// What a record has besides its owner.
+/// What an owned value has besides its owner.
 pub trait Content: Clone + Debug + Default + Eq + Hash {
     fn encode(&self, out: &mut Vec<u8>);
 
     /// Returns `None` if the bytes are invalid.
     fn decode(bytes: &[u8]) -> Option<Self>;
 
-    /// Whether the record is kept after its owner has released it. Otherwise it is deleted then.
+    /// Whether the owned value is kept after its owner has released it. Otherwise it is deleted then.
     fn is_kept(&self) -> bool;
 
-    /// Whether a closed claim has to keep the record, because something is left to do.
+    /// Whether a closed claim has to keep the owned value, because something is left to do.
     fn needs_owner(&self) -> bool {
         false
     }
 
-    /// Whether it lists a message that has to be published before the record is used for anything else.
+    /// Whether it lists a message that has to be published before the owned value is used for anything else.
     fn has_due_message(&self) -> bool {
         false
     }
@@ -51,7 +51,7 @@ pub trait Content: Clone + Debug + Default + Eq + Hash {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Record<C> {
     pub(crate) tag: Tag,
-    /// `None` if the record is released.
+    /// `None` if the owned value is released.
     pub owner: Option<Owner>,
     /// The owner has not closed its claim, and so may have newer content.
     pub is_in_use: bool,
@@ -78,7 +78,7 @@ struct Prefix {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 enum State {
-    /// The record has no owner.
+    /// The owned value has no owner.
     #[default]
     Released,
     /// The owner has stored its final content, but has something left to do, such as publishing a will.
@@ -87,12 +87,12 @@ enum State {
     InUse,
 }
 
-/// A conditional publish of a record.
+/// A conditional publish of an owned value.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Write<C> {
-    /// The tag that the stored record has to have, or `None` if there must be no record.
+    /// The tag that the stored value has to have, or `None` if there must be no owned value.
     pub(crate) expected: Option<Tag>,
-    /// `None` deletes the record.
+    /// `None` deletes the owned value.
     pub(crate) record: Option<Record<C>>,
 }
 
@@ -121,18 +121,18 @@ impl Prefix {
 }
 
 impl Owner {
-    /// Decodes only the owner of a record.
+    /// Decodes only the owner of a value.
     pub fn of_record(body: &[u8]) -> Option<Self> {
         postcard::from_bytes::<Prefix>(body).ok()?.owner()
     }
 }
 
-/// Whether two encoded records have the same owner, and are both in use.
+/// Whether two encoded values have the same owner, and are both in use.
 pub(super) fn has_same_owner(first: &[u8], second: &[u8]) -> bool {
     active_owner(first).is_some_and(|owner| active_owner(second) == Some(owner))
 }
 
-/// The owner of an encoded record that is in use.
+/// The owner of an encoded value that is in use.
 pub(super) fn active_owner(body: &[u8]) -> Option<Owner> {
     postcard::from_bytes::<Prefix>(body).ok().filter(|prefix| prefix.state == State::InUse)?.owner()
 }
@@ -152,7 +152,7 @@ impl<C: Content> Record<C> {
         body
     }
 
-    /// Returns `None` for a deleted record. A value that is invalid after its tag counts as empty, so that a
+    /// Returns `None` for a deleted value. A value that is invalid after its tag counts as empty, so that a
     /// claim can replace it.
     pub fn decode(body: &[u8]) -> Option<Self> {
         let tag = Tag { bits: NonZeroU64::new(u64::from_be_bytes(*body.first_chunk()?))? };
@@ -163,17 +163,17 @@ impl<C: Content> Record<C> {
 }
 
 impl<C: Content> Write<C> {
-    /// Turns a write that creates a record into one that succeeds only if an earlier attempt has done so.
-    /// Otherwise a repetition would create the record a second time, after another claim has taken and
-    /// deleted it.
+    /// Turns a write that creates an owned value into one that succeeds only if an earlier attempt has done
+    /// so. Otherwise a repetition would create the owned value a second time, after another claim has taken
+    /// and deleted it.
     pub(super) fn forbid_creation(&mut self) {
         // The write now expects its own result. The leader accepts a write that would change nothing, and
         // refuses any other.
         self.expected = self.expected.or(self.record.as_ref().map(|record| record.tag));
     }
 
-    /// The message that carries out the write. The record is stored in the share of `user`, and expires after
-    /// `ttl`.
+    /// The message that carries out the write. The owned value is stored in the share of `user`, and expires
+    /// after `ttl`.
     pub(crate) fn message(&self, topic: SmolStr, user: UserId, ttl: Option<Duration>) -> Message {
         let properties = Properties {
             ttl_ms: ttl.map_or(0, ttl_ms),

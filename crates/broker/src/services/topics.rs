@@ -1,7 +1,7 @@
 //! [`ServiceTopics`]: what the services want published and subscribed. The internal client carries it out.
 //!
-//! There are three operations. *Put* stores the latest value of a topic, and is repeated until it has
-//! succeeded. *Send* publishes one message once, and returns the result. *Watch* delivers the retained and
+//! There are three operations. `put` stores the latest value of a topic, and is repeated until it has
+//! succeeded. `send` publishes one message once, and returns the result. `watch` delivers the retained and
 //! the new messages of a topic or filter, and subscribes again after an error. Each service limits the number
 //! of its topics.
 //!

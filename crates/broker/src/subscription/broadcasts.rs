@@ -1,7 +1,7 @@
 //! [`Broadcasts`]: wakes the subscribers of large topic logs over several turns, only as fast as the event
 //! loop can send to them.
 //!
-//! Each log has one *pass* over its subscribers at a time. Passes are served round-robin, first by the user
+//! Each log has one pass over its subscribers at a time. Passes are served round-robin, first by the user
 //! whose message began them. A pass goes from the last subscriber to the first. When a subscriber leaves, the
 //! last one takes its index, so no subscriber can move into the part that a pass has completed.
 //!

@@ -1,10 +1,10 @@
-//! Catch-up: lets a subscription read older messages in *pages*, which are batches of retained messages that
-//! a replica builds on request.
+//! Catch-up: lets a subscription read older messages in pages, which a replica builds on request from the
+//! retained messages.
 //!
 //! Some topic logs only cache the latest messages, for example that of a filter. A subscription whose cursor
 //! is before such a log reads pages until it has caught up, or it would miss messages that the topics still
-//! retain (R14). A subscription to a log that has the whole history of its topic only reads pages during a
-//! *replay*, which is the part of the stored messages that it has asked to begin with.
+//! retain (R14). A subscription to a log that has the whole history of its topic only reads pages during its
+//! replay.
 //!
 //! ```text
 //!             ┌── AwaitsRetry ◄──┐ no replica can serve it
@@ -101,7 +101,7 @@ pub(super) struct CatchUp {
     /// Gaps up to here were there before the subscription began, so they do not mean that the client is too
     /// slow.
     pub(super) began_at: Offset,
-    /// The end of a replay that lies beyond the head of the log. Pages are read up to here, so that the
+    /// The end of a replay that lies beyond the end offset of the log. Pages are read up to here, so that the
     /// client learns when it has all.
     reads_to: Offset,
     /// A gap that begins at the cursor, and goes on beyond the pages that were read so far. It is reported in

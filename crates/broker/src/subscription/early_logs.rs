@@ -1,7 +1,7 @@
 //! [`EarlyLogs`]: the topic logs that have learnt of a new generation before the routes of their shard have.
 //!
-//! Only the record of that generation says where a cursor from an earlier one goes on (D21). So such cursors
-//! wait for the routes, which usually follow within milliseconds.
+//! Only the partition state of that generation says where a cursor from an earlier one goes on (D21). So such
+//! cursors wait for the routes, which usually follow within milliseconds.
 
 use super::Subscriptions;
 use crate::log::topic_log::TopicLog;

@@ -2,9 +2,6 @@
 //!
 //! Waking a subscriber only marks its cursor as pending, and nothing is copied for it. Readers are served
 //! before the next message is added, which could evict this one.
-//!
-//! A *subscriber* is a cursor of a client on this shard. A *reader* is another shard or node that follows a
-//! log, and keeps a *copy* of it. A *lane* is the part of a partition that a group assigns to one member.
 
 use super::Subscriptions;
 use super::broadcasts::is_large;
@@ -79,7 +76,7 @@ impl Subscriptions<'_> {
                 self.add_to_filters(partition, offset, entry, COPIED_BYTES_MAX);
             }
             // Eviction comes last, because readers and filters have to get the message first. The first call
-            // only concerns the log of a session record on disk.
+            // only concerns the log of a stored session on disk.
             self.logs.evict_if_unneeded(slot, entry);
             self.logs.evict_idle();
             self.logs.keep_within_budget();
@@ -159,7 +156,7 @@ impl Subscriptions<'_> {
             self.add_committed(partition, *offset, Some(*prev), entry);
         }
         starts.for_each(|start| self.adopt_start(partition, start));
-        // This applies the last values of the chunk, and the marks of the messages that sessions and groups
+        // This applies the last values of the chunk, and the pins of the messages that sessions and groups
         // still need.
         self.partitions().end_chunk(partition, chunk);
         self.logs.evict_idle();

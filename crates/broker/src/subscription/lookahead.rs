@@ -2,10 +2,8 @@
 //! decided.
 //!
 //! Whatever is not reported as sent is found again by the next look, so messages that a slow client has not
-//! taken can still be evicted or conflated. In a class that conflates, a later message *stands for* the
-//! evicted ones before it, which then do not count as lost.
-//!
-//! A *lane* is the part of a partition that a group assigns to one member.
+//! taken can still be evicted or conflated. In a class that conflates, a later message replaces the evicted
+//! ones before it, which then do not count as lost.
 
 use super::catch_up::HeldPage;
 use super::done::is_done;

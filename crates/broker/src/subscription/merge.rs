@@ -1,14 +1,14 @@
 //! [`Merge`]: the delivery loop for a client that gets the messages of each partition in one order, across
 //! its subscriptions.
 //!
-//! The cursors of one partition form a *stream*, and streams are served round-robin. Within a stream, this is
-//! a k-way merge by position. A message is only sent when no other cursor can have an earlier one. A cursor
-//! that has no message at hand sets a [`Bound`] instead:
+//! The partitions are served round-robin. Among the cursors of one partition, this is a k-way merge by
+//! position. A message is only sent when no other cursor can have an earlier one. A cursor that has no
+//! message at hand sets a [`Bound`] instead:
 //!
 //! * A cursor that has not resumed yet may have any message. Its start wakes the client.
 //! * A cursor that needs a page has no message before the position after it. The page wakes the client.
 //! * A cursor that has read its whole log has no message before the progress of that log, nor before the
-//!   *watermark* of the partition, below which no log of this shard receives a further message. A message or
+//!   watermark of the partition, below which no log of this shard receives a further message. A message or
 //!   `order_waits` wakes the client.
 //!
 //! Feeding all logs in the order of the partition would make the merge unnecessary, but one user with

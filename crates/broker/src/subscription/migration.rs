@@ -1,8 +1,7 @@
 //! Migration: lets the subscriptions of connected clients continue in the children of a split (G6, G9).
 //!
-//! After a switch, each client is *unchecked*. It gets no output until it has been checked, so all its
-//! cursors are still valid in the children. Clients are checked when they are touched, and otherwise over
-//! several turns.
+//! After a switch, a client gets no output until it has been checked, so all its cursors are still valid in
+//! the children. Clients are checked when they are touched, and otherwise over several turns.
 //!
 //! A subscription whose partitions have changed resumes as if its client had reconnected, but on the same
 //! connection:
@@ -139,7 +138,8 @@ impl Subscriptions<'_> {
     }
 
     /// Whether a client with a socket must get no output before it is checked. If so, it is touched, which
-    /// leads to that check. This changes no topic log, so it may be called between a staging and its commit.
+    /// leads to that check. This changes no topic log, so it may be called between staging output and marking
+    /// it as sent.
     #[inline]
     pub fn must_wait_for_check(&mut self, id: ConnectionId) -> bool {
         self.state.migration.as_ref().is_some_and(|it| it.is_unchecked(id.slot)) && self.touch_if_affected(id)
@@ -419,7 +419,8 @@ impl Part {
         if let Some(continuation) = &self.beginning.continuation {
             // The client takes this position from the answer, which saves it a page and a frame.
             self.cursor = continuation.complete_to;
-            // The client would otherwise take the messages up to the present head for a part of its replay.
+            // The client would otherwise take the messages up to the present end offset for a part of its
+            // replay.
             self.beginning.reports_replay_end |= has_answer;
         }
         let resumes_replay = self.beginning.requested.is_some_and(|replay| replay.after.is_some());

@@ -5,8 +5,8 @@
 //! Otherwise the client requests the progress of its own topic logs, so that it does not depend on the
 //! lagging logs of other users (P11).
 //!
-//! No log of this shard receives a further message before the *watermark* of its partition. The *progress* of
-//! a log says the same for that log alone.
+//! No log of this shard receives a further message before the watermark of its partition. The progress of a
+//! log says the same for that log alone.
 
 use super::Subscriptions;
 use crate::log::topic_log::SubscriberRef;

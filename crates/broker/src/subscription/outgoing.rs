@@ -4,9 +4,7 @@
 //! the native protocol looks ahead and moves the cursors itself, because it does so only after its socket has
 //! accepted the frames.
 //!
-//! To *charge* a delivery is to count it as in flight until the client acknowledges it. Its *credit* is the
-//! number of bytes that it uses of the client's window. A *lane* is the part of a partition that a group
-//! assigns to one member.
+//! A delivery is charged to the client's window, with its credit in bytes, until the client acknowledges it.
 
 use super::Subscriptions;
 use super::catch_up::{CatchUps, HeldPage, is_before_log, reads_of};
@@ -214,7 +212,7 @@ impl<'a> Outgoing<'a> {
         self.redirects.mark_seen(self.client);
     }
 
-    /// Returns the redirect that the client is owed, which counts as sent from then on.
+    /// Returns the redirect that is due for the client, which counts as sent from then on.
     pub fn take_departure(&mut self) -> Option<Departure> {
         if !self.client().is_redirect_owed() {
             return None;
@@ -358,8 +356,8 @@ impl<'a> Outgoing<'a> {
             && (ahead.reads == Reads::Topic || from >= log.first_prev());
         let first = from.max(log.position(ahead.continues_after.unwrap_or_default()));
         let count = if is_countable { log.next_index() - log.index_after(first) } else { 0 };
-        // A client tells a replay from later messages by the head, so that must not include what was stored
-        // since the start.
+        // A client tells a replay from later messages by the end offset, so that must not include what was
+        // stored since the start.
         let head = match self.client.cursors[index].state {
             SubState::Active { reports, reads_pages, .. } if reports != Reported::Head => {
                 has_gap |= reports == Reported::ShortenedReplayEnd;
@@ -671,7 +669,7 @@ impl Outgoing<'_> {
     }
 
     /// Whether a subscription has a message at hand that may have overtaken one for another topic log. The
-    /// *watermark* of a partition is the position before which all logs of this shard have received their
+    /// watermark of a partition is the position before which all logs of this shard have received their
     /// messages.
     pub(super) fn is_beyond_watermark(&self, sub: SubIndex) -> bool {
         let log = self.log(sub);

@@ -1,7 +1,7 @@
 //! [`Part`]: where a subscription is to start in one of its partitions, according to its request.
 //!
-//! A cursor may be older than the classes. In a child that it does not name, it then *inherits* its position
-//! in the parent (G6). It may also be newer than the classes of this node, and is refused then (G5).
+//! A cursor may be older than the classes. In a child that it does not name, it then inherits its position in
+//! the parent (G6). It may also be newer than the classes of this node, and is refused then (G5).
 //!
 //! A restore can bring back a parent that a cursor has dropped. The parent then starts at the lowest position
 //! among the unknown partitions that can have been its children. So it skips nothing, but repeats what only
@@ -40,7 +40,7 @@ pub struct Part {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Beginning {
     pub(super) requested: Option<RequestedReplay>,
-    /// Its answer has the end of its replay in place of the head, or its start if it has no replay.
+    /// Its answer has the end of its replay in place of the end offset, or its start if it has no replay.
     pub(super) reports_replay_end: bool,
     /// It reads history backwards, and so continues with what a later generation has kept (D21).
     pub(super) is_older_page: bool,
@@ -56,9 +56,9 @@ pub(super) struct Beginning {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RequestedReplay {
     pub(super) kind: multibeam_wire::Replay,
-    /// Set if it ends before the head: the offset after which it begins. The subscription then waits with its
-    /// cursor at the end of the replay, so that an end which the partition does not have is refused like any
-    /// other cursor.
+    /// Set if it ends before the end offset: the offset after which it begins. The subscription then waits
+    /// with its cursor at the end of the replay, so that an end which the partition does not have is refused
+    /// like any other cursor.
     pub(super) after: Option<Offset>,
 }
 
@@ -103,7 +103,7 @@ impl Part {
     fn replaying(name: TopicLogName, kind: multibeam_wire::Replay, cursor: Option<Cursor>) -> Self {
         let mut part = Self::resuming(name, cursor.map(|cursor| cursor.position), StartKind::Oldest);
         let after = match cursor.map(|cursor| cursor.replay_to) {
-            // A new replay ends at the head, wherever that is when the subscription starts.
+            // A new replay ends at the end offset, wherever that is when the subscription starts.
             None => None,
             // The client was interrupted in a replay, and goes on with it up to the same end.
             Some(Some(to)) if to > part.cursor.offset => Some(std::mem::replace(&mut part.cursor.offset, to)),
@@ -111,7 +111,7 @@ impl Part {
             Some(_) => return part,
         };
         part.beginning.requested = Some(RequestedReplay { kind, after });
-        // A client tells values from later messages by the head.
+        // A client tells values from later messages by the end offset.
         part.beginning.reports_replay_end = matches!(kind, multibeam_wire::Replay::Values);
         part
     }

@@ -1,7 +1,6 @@
 //! [`ProgressQueue`]: the topic logs whose progress has to be announced or requested.
 //!
-//! The *progress* of a log is a position up to which it has no further message. A *lane* is the part of a
-//! partition that a group assigns to one member. Progress has three uses:
+//! The progress of a log is a position up to which it has no further message. Progress has three uses:
 //!
 //! * It moves the cursors of a lane past the messages that went to the other lanes. A topic only knows the
 //!   offset up to which it has lost messages, and not which lanes they were in. A cursor that rested at the

@@ -1,6 +1,6 @@
 //! [`Ranges`]: gives a filter one gap for a range in which it is uncertain whether messages were lost.
 //!
-//! Retained messages divide such a range into *holes*. The gap comes at the first hole, so that a client
+//! Retained messages divide such a range into several holes. The gap comes at the first one, so that a client
 //! which leaves has been told of all that it has passed, and names the end of the range. The later holes are
 //! passed as progress.
 
@@ -12,8 +12,8 @@ use multibeam_wire::Offset;
 pub(super) struct Ranges {
     /// The end of the last range that the client was told of.
     pub(super) told_to: Offset,
-    /// The head at which the subscription began, or 0. A client takes a gap that reaches it for the end of
-    /// its replay.
+    /// The end offset at which the subscription began, or 0. A client takes a gap that reaches it for the end
+    /// of its replay.
     began_at: Offset,
 }
 

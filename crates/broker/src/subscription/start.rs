@@ -1,15 +1,13 @@
 //! Start of subscriptions. A subscription joins its topic logs at once, waits until the state of all of them
 //! is known, and then starts with one answer.
 //!
-//! The *state* of a topic log is its generation and the range of its messages. A log in this node's replica
-//! knows it at once. A *copy*, which follows a log on another shard or node, has to ask for it. A *lane* is
-//! the part of a partition that a group assigns to one member.
+//! The state of a topic log consists of its generation and the range of its messages. A log in this node's
+//! replica knows it at once. A copy, which follows a log on another shard or node, has to ask for it.
 //!
 //! Refusing a subscription can remove topic logs and other cursors. So the functions here that take a slot
 //! accept an empty one.
 //!
-//! A *replay* is the part of the stored messages that a subscription has asked to begin with. It is read in
-//! *pages*, which are batches of retained messages that a replica builds on request.
+//! A replay is read in pages, see `catch_up`.
 //!
 //! A subscription does not wait for unreachable partitions, but lists them as missing and starts there later.
 //! Waiting would hold up the later acknowledgements of its connection, and a refusal would let one partition
@@ -86,8 +84,8 @@ impl Placement<'_> {
     fn replay(&self, turn: &Turn) -> Option<Replay> {
         let head = self.log.head();
         let replay = match (self.requested, self.start) {
-            // The end that the client has named applies even beyond the head. A replica that lags must not
-            // end the replay early, or it would take the messages up to that end for new ones.
+            // The end that the client has named applies even beyond the end offset. A replica that lags must
+            // not end the replay early, or it would take the messages up to that end for new ones.
             (Some(replay), _) => Replay::requested(replay, self.requested_end.unwrap_or(head.offset)),
             // The gap for a lost generation comes before the replay, and may not have been sent yet.
             (None, _) if self.continuation.is_some() && self.after == Position::default() => {
@@ -735,7 +733,7 @@ impl Subscriptions<'_> {
         if was_unknown && self.logs[slot].is_proxied() {
             self.move_subscribers(&self.logs[slot].name());
         }
-        // This saves the check of most cursors that are past the head of their topic.
+        // This saves the check of most cursors that are past the end offset of their topic.
         if let Some(newest) = state.newest {
             self.feeds.note_end(partition, newest);
         }
@@ -812,9 +810,9 @@ impl Subscriptions<'_> {
         self.advance_order_waits();
     }
 
-    /// Moves subscribers and readers between the log of a replica and the proxied one, once the state of the
-    /// new log is known. Subscribers that do not fit into one share of the turn are moved later. Called when
-    /// this node has got or lost its replica. A *proxied* log follows the log of another node.
+    /// Moves subscribers and readers between the log of a replica and the one that follows another node, once
+    /// the state of the new log is known. Subscribers that do not fit into one share of the turn are moved
+    /// later. Called when this node has got or lost its replica.
     fn move_subscribers(&mut self, name: &TopicLogName) {
         // There is nothing to move unless both logs exist, and the new one is ready.
         let Some((from, to)) = self.feeds().move_readers(name) else { return };

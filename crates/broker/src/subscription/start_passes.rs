@@ -1,6 +1,6 @@
 //! [`StartPasses`]: the order in which waiting subscriptions are tried, if they are too many for one turn.
 //!
-//! A *pass* visits each waiting subscription of one topic log once. During a storm of reconnects, a crowded
+//! One pass visits each waiting subscription of one topic log once. During a storm of reconnects, a crowded
 //! log may need new passes faster than they end. So the logs are served round-robin, and a pass is never
 //! begun again before it has ended. Otherwise some subscriptions would wait until the storm is over.
 

@@ -5,7 +5,7 @@
 //! ```
 //!
 //! The publisher's node times every publish. The later stages are sampled, so that their cost does not grow
-//! with the number of subscribers: on each shard, a message starts a *trace* for one subscriber, unless that
+//! with the number of subscribers: on each shard, a message starts a trace for one subscriber, unless that
 //! subscriber is already being traced. Times are those of the clock readings of the event loop, two per
 //! iteration.
 

@@ -1,6 +1,6 @@
 //! [`Wake`]: when an owner needs the next turn for work that it has deferred.
 //!
-//! Each owner reports one such value, and [`multibeam_shard::Shard::wake`] combines them. Work that waits for
+//! Each owner reports one such value, and `Shard::wake` combines them. Work that waits for
 //! an event, such as a reply or a free slot in a ring, is not reported, because that event causes a turn.
 
 use multibeam_model::Time;

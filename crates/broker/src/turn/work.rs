@@ -1,4 +1,4 @@
-//! Units of work: an estimate of the processor time that clients cause, since the core cannot read a clock.
+//! Units of work: an estimate of the processor time that clients cause, since this crate cannot read a clock.
 //!
 //! One unit is about 20 ns on current machines. An iteration of the event loop handles input up to a limit,
 //! and the rest waits for the next iteration; see [`crate::config::ShardConfig::turn_work_max`]. So a client

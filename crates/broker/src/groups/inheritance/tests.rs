@@ -79,7 +79,7 @@ fn group_gets_each_message_once_across_splits() {
                 stored.position = Some(at(to));
                 stored.done.retain(|done| done.to > at(to));
             }
-            // The leader deletes the former records once each present lane has its own.
+            // The leader deletes the former owned values once each present lane has its own.
             if lanes.iter().all(|lane| records.contains_key(lane)) {
                 records.retain(|lane, _| lanes.contains(lane));
             }

@@ -1,4 +1,4 @@
-//! The progress of a group in the model of a record: two shards want to read the same partition.
+//! The progress of a group in the model of an owned value: two shards want to read the same partition.
 
 use super::{HeldProgress, LaneProgress};
 use crate::groups::lane_key::LaneKey;
@@ -17,7 +17,7 @@ const MESSAGES: u64 = 3;
 struct Group {
     /// The offset up to which members have acknowledged the messages, at each shard.
     acknowledged: [u64; USERS],
-    /// The shards that have owned the record, in order, and those that have released it.
+    /// The shards that have owned the value, in order, and those that have released it.
     owners: Vec<usize>,
     has_released: [bool; USERS],
 }
