@@ -9,7 +9,7 @@ const GUARANTEES: [&str; 2] = [
     concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/guarantees.md"),
     concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/guarantees-in-detail.md"),
 ];
-const HEAD: &str = "| Excuse | Oracles | In production plans | Anomaly and fact | Permitted by |\n\
+const HEAD: &str = "| Name | Oracles | In production plans | Anomaly and fact | Permitted by |\n\
     | --- | --- | --- | --- | --- |\n";
 
 #[test]

@@ -403,7 +403,7 @@ impl Groups {
         }
         self.records.receive(topics, turn);
         while let Some((id, claim_event)) = self.records.poll_event() {
-            let held = self.records.holder(id).expect("a claim with news exists");
+            let held = self.records.holder(id).expect("a claim with an event exists");
             let key = held.group.clone();
             let group = self.all.get_mut(&key).expect("a group outlives its claims");
             let claim = group.claims.get_mut(&held.progress.lane).expect("a lane outlives its claim");

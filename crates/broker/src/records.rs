@@ -160,7 +160,7 @@ pub struct Records<H: Holder> {
     extended_read: Option<SubscriptionId>,
     timers: BTreeSet<(Time, ClaimId, Timer)>,
     evictions: Evictions,
-    claim_event: VecDeque<(ClaimId, ClaimEvent)>,
+    claim_events: VecDeque<(ClaimId, ClaimEvent)>,
     /// While a pass verifies claims: the last one that it has looked at, and the records that it is for.
     verified_to: Option<ClaimId>,
     verifying: LostValues,
@@ -197,7 +197,7 @@ impl<H: Holder> Records<H> {
             extended_read: None,
             timers: BTreeSet::new(),
             evictions: Evictions::new(H::NAME, mailbox),
-            claim_event: VecDeque::new(),
+            claim_events: VecDeque::new(),
             verified_to: None,
             verifying: LostValues::default(),
             unverified: LostValues::default(),
@@ -271,7 +271,7 @@ impl<H: Holder> Records<H> {
 
     /// The next event of a claim that has not been removed.
     pub fn poll_event(&mut self) -> Option<(ClaimId, ClaimEvent)> {
-        std::iter::from_fn(|| self.claim_event.pop_front()).find(|(id, _)| self.all.contains_key(id))
+        std::iter::from_fn(|| self.claim_events.pop_front()).find(|(id, _)| self.all.contains_key(id))
     }
 
     /// Removes a claim after its [`ClaimEvent::Done`].
@@ -288,7 +288,7 @@ impl<H: Holder> Records<H> {
             (self.verified_to.is_some() || !self.unverified.is_empty()) && self.has_idle_capacity();
         // The watch on the evictions has to exist exactly while there are claims.
         let is_inbox_outdated = self.evictions.has_inbox() == self.all.is_empty();
-        let is_due = !self.claim_event.is_empty() || has_operation || may_verify || is_inbox_outdated;
+        let is_due = !self.claim_events.is_empty() || has_operation || may_verify || is_inbox_outdated;
         let scan = self.orphans.next_tick().filter(|_| self.may_adopt());
         let timer = self.timers.first().map(|(at, ..)| *at);
         Wake::earliest([Wake::now_if(is_due), self.evictions.wake(), Wake::at(timer), Wake::at(scan)])
@@ -427,7 +427,7 @@ impl<H: Holder> Records<H> {
                 );
             }
             match event {
-                Event::ClaimEvent(claim_event) => self.claim_event.push_back((id, claim_event)),
+                Event::ClaimEvent(claim_event) => self.claim_events.push_back((id, claim_event)),
                 // The owners of this kind of record learn by other means when to release it.
                 Event::Evict(_) if !H::EVICTS_WHILE_WAITING => {}
                 Event::Evict(owner) => self.evictions.push(Eviction { owner, user, is_replaced: false }),
@@ -694,7 +694,7 @@ impl<H: Holder> Records<H> {
         if patched.is_some() {
             self.all.entry(id).and_modify(|claimed| claimed.patcher.note_patch());
         }
-        self.claim_event.push_back((id, ClaimEvent::Adopted));
+        self.claim_events.push_back((id, ClaimEvent::Adopted));
     }
 
     /// A node that is no member can't name itself as the owner of a record.
@@ -737,7 +737,7 @@ impl<H: Holder> Records<H> {
         let Some(claimed) = self.all.get_mut(&id) else { return true };
         claimed.is_queued[urgency as usize] = false;
         if claimed.claim.is_done() {
-            self.claim_event.push_back((id, ClaimEvent::Done));
+            self.claim_events.push_back((id, ClaimEvent::Done));
             if claimed.patcher.take_patch() {
                 let topic = claimed.claim.holder().topic();
                 self.delete_patch(&topic, topics);

@@ -24,7 +24,7 @@ impl Reserve {
         self.borrowed.try_update(Ordering::Relaxed, Ordering::Relaxed, take).map_or(0, granted)
     }
 
-    /// Takes an amount even if less is left. The other borrowers learn of that from [`Reserve::overdraft`].
+    /// Takes an amount even if less is left. The other borrowers learn of that from [`Reserve::excess`].
     pub fn overdraw(&self, amount: usize) {
         self.borrowed.fetch_add(amount, Ordering::Relaxed); // Relaxed: as in `borrow`.
     }
@@ -37,7 +37,7 @@ impl Reserve {
 
     /// How much more than its size is borrowed.
     #[must_use]
-    pub fn overdraft(&self) -> usize {
+    pub fn excess(&self) -> usize {
         self.borrowed.load(Ordering::Relaxed).saturating_sub(self.size) // Relaxed: as in `borrow`.
     }
 

@@ -26,7 +26,7 @@ impl fmt::Display for AuthMethod {
 
 /// A set of authentication methods, which is written as a list.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[serde(from = "Vec<Proof>", into = "Vec<Proof>")]
+#[serde(from = "Vec<AuthMethod>", into = "Vec<AuthMethod>")]
 pub struct AuthMethods {
     bits: u8,
 }

@@ -21,7 +21,7 @@ mod connections;
 mod deadlines;
 mod handshakes;
 mod inspect;
-mod loans;
+mod borrowing;
 mod memory;
 mod opening;
 mod partial_frames;
@@ -34,7 +34,7 @@ mod transporting;
 
 pub use connections::{Footprint, footprint};
 pub use inspect::{Asleep, Sleeper};
-pub use loans::Reserves;
+pub use borrowing::Reserves;
 
 use crate::config::{CurrentReader, LoopLimits};
 use crate::shard::close::CloseReason;
@@ -164,7 +164,7 @@ pub struct Loop<K: Kernel> {
     refusals: RefusalLog,
     loss_log: RefusalLog,
     /// `None` unless the shard shares its budgets with others.
-    loans: Option<loans::Loans>,
+    borrowed: Option<borrowing::Borrowed>,
     /// Closed connections, by [`CloseReason::index`].
     closed: Vec<u64>,
     /// Turns since the loop last slept.
@@ -232,7 +232,7 @@ impl<K: Kernel> Loop<K> {
             handshakes: SheddingQueue::default(),
             refusals: RefusalLog::default(),
             loss_log: RefusalLog::default(),
-            loans: None,
+            borrowed: None,
             closed: vec![0; CloseReason::ALL.len()],
             turns_awake: 0,
             threads,
@@ -309,7 +309,7 @@ impl<K: Kernel> Loop<K> {
         self.send(now);
         self.log_losses(now);
         self.enable_keep_alives();
-        self.adjust_loans();
+        self.adjust_borrowing();
         self.refresh_touched(now);
         self.advance_stop(now);
         // Sends and closes have caused further commands, and none may stay behind while the loop sleeps.

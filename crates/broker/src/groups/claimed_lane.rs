@@ -215,7 +215,7 @@ impl ClaimedLane {
     ) -> bool {
         match claim_event {
             ClaimEvent::Opened(generation) if self.ownership == Ownership::Claiming(id) => {
-                let stored = &records.holder(id).expect("a claim with news exists").progress;
+                let stored = &records.holder(id).expect("a claim with an event exists").progress;
                 let found = stored.position;
                 if found >= self.progress {
                     self.done.clone_from(&stored.done);

@@ -271,7 +271,7 @@ impl StoredLog {
 /// # Errors
 /// Those of the source. The blocks before the one that could not be read are done, and the next step begins
 /// with that one.
-pub fn compaction<S: Source>(
+pub fn compact<S: Source>(
     source: &mut S,
     retention_clock_ms: u64,
     wall_ms: u64,

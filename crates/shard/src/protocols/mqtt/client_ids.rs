@@ -99,7 +99,7 @@ pub(super) struct ClientIds {
     /// The sessions that have to send a reminder, until their users are looked up.
     new_reminders: Vec<ConnectionId>,
     evictions: Evictions,
-    session_event: VecDeque<(ConnectionId, SessionEvent)>,
+    session_events: VecDeque<(ConnectionId, SessionEvent)>,
 }
 
 /// For the protocol.
@@ -116,7 +116,7 @@ impl ClientIds {
             reminders: Reminders::default(),
             new_reminders: Vec::new(),
             evictions: Evictions::new("ids", mailbox),
-            session_event: VecDeque::new(),
+            session_events: VecDeque::new(),
         }
     }
 
@@ -175,11 +175,11 @@ impl ClientIds {
     }
 
     pub(super) fn poll_event(&mut self) -> Option<(ConnectionId, SessionEvent)> {
-        self.session_event.pop_front()
+        self.session_events.pop_front()
     }
 
     pub(super) fn wake(&self, turn: &Turn) -> Wake {
-        let is_due = !self.session_event.is_empty()
+        let is_due = !self.session_events.is_empty()
             || !self.new_reminders.is_empty()
             // The watch on the evictions has to begin or end.
             || self.has_sessions() != self.evictions.has_inbox()
@@ -282,7 +282,7 @@ impl ClientIds {
             Ok(()) if is_accepted => {}
             Ok(()) => {
                 self.sessions[id.slot].step = Step::Accepted;
-                self.session_event
+                self.session_events
                     .push_back((id, SessionEvent::Claimed { first_claim: 0, resumes: 0, resumed: None }));
             }
             // If the request has no answer, the claim of the record finds out, with its own retries.
@@ -386,7 +386,7 @@ impl ClientIds {
     /// reserved its id again.
     fn end(&mut self, slot: ClientSlot, session_event: SessionEvent) {
         debug!(client = ?self.connection(slot), ?session_event, "transient mqtt session has lost its client id");
-        self.session_event.push_back((self.connection(slot), session_event));
+        self.session_events.push_back((self.connection(slot), session_event));
         self.release(slot);
     }
 

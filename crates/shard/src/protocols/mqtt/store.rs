@@ -77,7 +77,7 @@ pub(super) struct SessionStore {
     /// The charges for the sessions whose connections have ended, and those that have to be released.
     charges: BTreeMap<ClaimId, KeptCharge>,
     ended_charges: Vec<KeptCharge>,
-    session_event: VecDeque<(ConnectionId, SessionEvent)>,
+    session_events: VecDeque<(ConnectionId, SessionEvent)>,
 }
 
 impl SessionStore {
@@ -87,7 +87,7 @@ impl SessionStore {
             delayed_wills: BTreeSet::new(),
             charges: BTreeMap::new(),
             ended_charges: Vec::new(),
-            session_event: VecDeque::new(),
+            session_events: VecDeque::new(),
         }
     }
 
@@ -163,12 +163,12 @@ impl SessionStore {
 
     /// The next event for a connection, which may have gone meanwhile.
     pub(super) fn poll_event(&mut self) -> Option<(ConnectionId, SessionEvent)> {
-        self.session_event.pop_front()
+        self.session_events.pop_front()
     }
 
     pub(super) fn wake(&self, turn: &Turn) -> Wake {
         let will = Wake::at(self.delayed_wills.first().map(|(at, _)| *at));
-        Wake::earliest([Wake::now_if(!self.session_event.is_empty()), will, self.records.wake(turn)])
+        Wake::earliest([Wake::now_if(!self.session_events.is_empty()), will, self.records.wake(turn)])
     }
 
     /// The routes are about to change from `before` to `after`.
@@ -219,37 +219,37 @@ impl SessionStore {
         }
         self.records.change_holder(id, |session| {
             let state = std::mem::take(&mut session.discarded).into();
-            self.session_event
+            self.session_events
                 .extend(session.connection.map(|connection| (connection, SessionEvent::Discarded(state))));
         });
     }
 
     /// Translates the event of a claim for its connection, if that has not ended.
-    fn handle_event(&mut self, id: ClaimId, session_event: records::SessionEvent, turn: &mut Turn) {
-        if matches!(session_event, records::SessionEvent::Opened(_)) {
+    fn handle_event(&mut self, id: ClaimId, claim_event: records::ClaimEvent, turn: &mut Turn) {
+        if matches!(claim_event, records::ClaimEvent::Opened(_)) {
             self.report_discarded(id);
         }
-        let session = self.records.holder(id).expect("a claim with news exists");
-        let session_event = match session_event {
-            records::SessionEvent::Opened(_) => SessionEvent::Claimed {
+        let session = self.records.holder(id).expect("a claim with an event exists");
+        let session_event = match claim_event {
+            records::ClaimEvent::Opened(_) => SessionEvent::Claimed {
                 first_claim: session.content().first_claim,
                 resumes: session.content().resumes,
                 resumed: session.resumed(),
             },
-            records::SessionEvent::Saved(version) => SessionEvent::Saved(version),
+            records::ClaimEvent::Saved(version) => SessionEvent::Saved(version),
             // Another connection asks for the open session, or has won the race for its record.
-            records::SessionEvent::Wanted | records::SessionEvent::Outrun => SessionEvent::TakenOver,
-            records::SessionEvent::Lost => SessionEvent::Lost,
-            records::SessionEvent::Refused(code) => SessionEvent::Refused(code),
+            records::ClaimEvent::Wanted | records::ClaimEvent::Outrun => SessionEvent::TakenOver,
+            records::ClaimEvent::Lost => SessionEvent::Lost,
+            records::ClaimEvent::Refused(code) => SessionEvent::Refused(code),
             // This shard closes the session for a node that has left the cluster, so it also times the will.
-            records::SessionEvent::Adopted => return self.delay_will(id),
+            records::ClaimEvent::Adopted => return self.delay_will(id),
             // The connection waits for `Opened` and not for the first write, and a cancelled will needs
             // nothing.
-            records::SessionEvent::Taken | records::SessionEvent::Cancelled => return,
+            records::ClaimEvent::Taken | records::ClaimEvent::Cancelled => return,
             // The only messages that the claim of a session publishes or drops are wills.
-            records::SessionEvent::Published => return turn.stats.add(Stat::MqttWills, 1),
-            records::SessionEvent::Dropped => return turn.stats.add(Stat::MqttWillsDropped, 1),
-            records::SessionEvent::Done => {
+            records::ClaimEvent::Published => return turn.stats.add(Stat::MqttWills, 1),
+            records::ClaimEvent::Dropped => return turn.stats.add(Stat::MqttWillsDropped, 1),
+            records::ClaimEvent::Done => {
                 self.ended_charges.extend(self.charges.remove(&id));
                 if let Some(at) = self.records.remove(id).will_at {
                     self.delayed_wills.remove(&(at, id));
@@ -258,7 +258,7 @@ impl SessionStore {
             }
         };
         if let Some(connection) = session.connection {
-            self.session_event.push_back((connection, session_event));
+            self.session_events.push_back((connection, session_event));
         }
     }
 }

@@ -130,7 +130,7 @@ impl Model {
         turn.work = 0;
         ids.receive(topics, turn);
         // Without a pending timer, a shard would sleep.
-        while ids.session_event.is_empty() && ids.wake(turn).is_due(turn.now) {
+        while ids.session_events.is_empty() && ids.wake(turn).is_due(turn.now) {
             ids.advance(topics, turn, |_| UserKey(0));
         }
         ids.invariants();

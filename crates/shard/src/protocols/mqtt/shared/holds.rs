@@ -181,7 +181,7 @@ impl Holds {
     /// Handles what has happened to a claim. Only the first success or refusal becomes a result for the
     /// connection. A hold that is lost later is claimed again without its connection knowing.
     fn handle_event(&mut self, claim: ClaimId, claim_event: ClaimEvent, now: Time) {
-        let member = self.records.holder(claim).expect("a claim with news exists").member;
+        let member = self.records.holder(claim).expect("a claim with an event exists").member;
         let wanted = member.and_then(|member| self.wanted.get_mut(&member));
         let result = match claim_event {
             // The hold was only claimed to be renewed, which its release does.

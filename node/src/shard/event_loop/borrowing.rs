@@ -47,7 +47,7 @@ impl Reserves {
 }
 
 #[derive(Debug)]
-pub(super) struct Loans {
+pub(super) struct Borrowed {
     reserves: Reserves,
     borrowed: StoredBytes,
     /// What the shard has taken from [`Reserves::users`].
@@ -82,7 +82,7 @@ fn adjust_values(reserve: &Reserve, part: usize, used: usize, loan: &mut usize) 
         *loan += part - limit;
     } else if limit > used.max(part) {
         // Another shard may have overdrawn the reserve, which unused loans make up for.
-        let returned = reserve.temporary_limit().min(limit - used.max(part));
+        let returned = reserve.excess().min(limit - used.max(part));
         if returned > 0 {
             reserve.give_back(returned);
             *loan -= returned;
@@ -103,21 +103,21 @@ fn adjust_users(reserve: &Reserve, step: usize, used: usize, reported: &mut usiz
         reserve.give_back(*reported - used - step);
         *reported = used + step;
     }
-    (*reported + reserve.left()).saturating_sub(reserve.temporary_limit())
+    (*reported + reserve.left()).saturating_sub(reserve.excess())
 }
 
 impl<K: Kernel> Loop<K> {
     /// Makes the shard share its budgets with the other shards that have these reserves.
     #[must_use]
     pub fn with_reserves(mut self, reserves: Reserves) -> Self {
-        self.loans = Some(Loans { reserves, borrowed: StoredBytes::default(), reported: 0 });
-        self.adjust_loans();
+        self.borrowed = Some(Borrowed { reserves, borrowed: StoredBytes::default(), reported: 0 });
+        self.adjust_borrowing();
         self
     }
 
     /// Borrows or gives back according to what the shard stores now, and tells it the resulting limits.
-    pub(super) fn adjust_loans(&mut self) {
-        let Some(Loans { reserves, borrowed, reported }) = &mut self.loans else { return };
+    pub(super) fn adjust_borrowing(&mut self) {
+        let Some(Borrowed { reserves, borrowed, reported }) = &mut self.borrowed else { return };
         let part = reserves.part;
         let used = self.shard.stored_bytes();
         let limits = StoredBytes {
@@ -160,9 +160,9 @@ mod tests {
     fn shard_that_restores_its_values_last_still_gets_its_part() {
         let part = 16 << 20;
         let reserve = Reserve::new(2 * StoredBytes::lent(part));
-        let mut loans = [0; 2];
-        let mut turn = || loans.each_mut().map(|loan| adjust_values(&reserve, part, part / 16 * 15, loan));
+        let mut borrowed = [0; 2];
+        let mut turn = || borrowed.each_mut().map(|loan| adjust_values(&reserve, part, part / 16 * 15, loan));
         turn();
-        assert_eq!((turn(), reserve.temporary_limit()), ([part; 2], 0));
+        assert_eq!((turn(), reserve.excess()), ([part; 2], 0));
     }
 }
