@@ -171,7 +171,7 @@ struct Group {
     has_native_member: bool,
     /// Whether a member is known to have read a lane.
     has_begun: bool,
-    /// Whether this shard has found progress that it has not stored itself. A lane without progress then gets
+    /// Whether this shard has found the stored progress of any lane. A lane without progress then gets
     /// a gap for evicted messages, even if it was claimed before that was known.
     has_found_progress: bool,
     /// For a new group: where each partition ended when its first lane started on this shard.

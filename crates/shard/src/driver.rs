@@ -99,6 +99,7 @@ impl DriverState {
                     || (client.first_pending().is_some() && connection.may_deliver(client))
                     || connection.can_restage()
                     || has_long_body()
+                    || (connection.has_output_before_leaving() && self.departures.contains_key(&slot))
             }
             Phase::Closing(_) => connection.has_last_output() || has_long_body(),
         }
@@ -202,6 +203,12 @@ impl<'a, P: Protocol<'a>> Driver<'_, P> {
         }
         connection.restart_silence(now);
         self.protocol.broker().restart_ack_timeout(id, now);
+    }
+
+    /// The socket has taken a part of a splice that it had refused, so its client has not stopped reading.
+    pub(crate) fn handle_reading(&mut self, id: ConnectionId, now: Time) {
+        self.protocol.connection_and_client(id).0.handle_reading(now);
+        self.protocol.broker().note_piece_sent(id, now);
     }
 
     /// The client may have new answers or a redirect, and the event loop is about to check what it needs.

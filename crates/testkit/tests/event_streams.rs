@@ -373,6 +373,37 @@ fn quiet_stream_leaves_a_draining_node_with_the_present_position() {
 }
 
 #[test]
+fn id_that_is_owed_from_before_a_drain_is_sent_before_the_end() {
+    let mut node = node();
+    let mut first = Stream::open(&mut node, "topic=alarm.*", "");
+    first.summary(&mut node);
+    node.sockets.borrow_mut().reset(first.peer.socket);
+    node.advance(Duration::from_millis(100));
+    Publisher::new(&mut node).publish(&mut node, "alarm.b.c", "for others");
+    let mut stream = first.resume(&mut node, "topic=alarm.*");
+    assert_eq!(stream.summary(&mut node), ["subscribed"]);
+    let within = Duration::from_millis(200);
+    node.command(ShardCommand::Redirect(Redirect::Drain { until: node.now + 10 * within, within }));
+    node.advance(2 * within);
+    assert_eq!(stream.summary(&mut node), ["progress", "SHUTDOWN"]);
+    assert_ne!(stream.last_id, first.last_id);
+}
+
+#[test]
+fn stream_that_reads_a_long_event_slowly_stays_open() {
+    let mut node = narrow_node(classes_keeping(1));
+    let (mut publisher, mut stream) = (Publisher::new(&mut node), Stream::open(&mut node, "topic=a", ""));
+    stream.events(&mut node);
+    let text = "x".repeat(64_000);
+    publisher.publish(&mut node, "a", &text);
+    for _ in 0..120 {
+        node.advance(Duration::from_secs(1));
+        stream.input.extend(node.sockets.borrow_mut().pull(stream.peer.socket, 400));
+    }
+    assert!(stream.summary(&mut node) == [text], "the stream has ended");
+}
+
+#[test]
 fn request_that_would_fail_again_gets_a_status() {
     let mut node = node();
     for (query, headers, refusal) in [

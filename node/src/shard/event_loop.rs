@@ -16,12 +16,12 @@
 //! has sent it a command. A *slot* is the index of a connection, and is reused after that has closed.
 
 mod accepting;
+mod borrowing;
 mod closing;
 mod connections;
 mod deadlines;
 mod handshakes;
 mod inspect;
-mod borrowing;
 mod memory;
 mod opening;
 mod partial_frames;
@@ -32,9 +32,9 @@ mod tail;
 mod timers;
 mod transporting;
 
+pub use borrowing::Reserves;
 pub use connections::{Footprint, footprint};
 pub use inspect::{Asleep, Sleeper};
-pub use borrowing::Reserves;
 
 use crate::config::{CurrentReader, LoopLimits};
 use crate::shard::close::CloseReason;

@@ -117,6 +117,14 @@ pub(crate) trait ConnectionState {
     /// Whether an open client has to get something that is not a delivery.
     fn has_control_output(&self, client: ClientView<'_>) -> bool;
 
+    /// Whether a client has to get something as soon as it is chosen to leave, see [`Writer::is_leaving`].
+    fn has_output_before_leaving(&self) -> bool {
+        false
+    }
+
+    /// The client has read a part of a splice, which can take longer than any other output.
+    fn handle_reading(&mut self, _now: Time) {}
+
     /// Whether it is worth offering messages to an open client.
     fn may_deliver(&self, _client: ClientView<'_>) -> bool {
         true

@@ -194,6 +194,16 @@ impl ConnectionState for Stream {
         client.has_answers() || self.is_heartbeat_owed
     }
 
+    fn has_output_before_leaving(&self) -> bool {
+        self.is_id_owed
+    }
+
+    fn handle_reading(&mut self, now: Time) {
+        if self.is_heartbeat_owed {
+            self.timer = now;
+        }
+    }
+
     /// No event can be written before the head of the response, which waits for the answers.
     fn may_deliver(&self, _client: ClientView<'_>) -> bool {
         self.step == Step::Streaming

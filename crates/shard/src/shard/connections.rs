@@ -343,6 +343,14 @@ impl Shard {
         }
     }
 
+    /// The socket has accepted a part of a splice that counted as sent before. That restarts the timeouts for
+    /// a client that does not read.
+    pub fn splice_advanced(&mut self, id: ConnectionId, now: Time) {
+        if let Some(kind) = self.protocol(id) {
+            with_driver!(self, kind, |driver| driver.handle_reading(id, now));
+        }
+    }
+
     /// What the event loop checks whenever a session may have changed.
     #[must_use]
     #[inline]

@@ -279,6 +279,9 @@ impl<K: Kernel> Loop<K> {
                 self.shard.stats().add(Stat::BytesOut, count as u64);
                 let count = if mutations::on(Mutation::ShortWriteWhole) { total } else { count };
                 if has_transport {
+                    if connection.tail.splice().is_some() {
+                        self.shard.splice_advanced(self.connections.id(slot), now);
+                    }
                     self.advance_encoded(send, count);
                 } else {
                     self.advance(send, count, now);
