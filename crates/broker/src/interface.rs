@@ -32,6 +32,7 @@ mod publish_order;
 mod rights;
 mod services;
 
+pub use crate::clients::ledger::KeptCharge;
 pub use class_change::ClassChange;
 pub use publish::Author;
 pub use publish_order::{Ordered, PublishOrder, Retry};

@@ -71,12 +71,16 @@ macro_rules! define {
                 $(self.$module.release_memory();)*
             }
 
-            /// `sockets` are the slots of the clients with a socket, in ascending order.
+            /// `sockets` are the slots of the clients with a socket.
             pub(crate) fn invariants(&self, sockets: impl Iterator<Item = ClientSlot>) {
-                let mut slots = Vec::new();
-                $(self.$module.invariants(); slots.extend(self.$module.slots());)*
-                slots.sort_unstable();
-                assert!(slots.into_iter().eq(sockets), "the connections of the protocols and the clients differ");
+                $(self.$module.invariants();)*
+                let connections = 0 $(+ self.$module.slots().count())*;
+                let clients = sockets.inspect(|slot| assert!(self.has(*slot), "{slot} has no protocol")).count();
+                assert_eq!(connections, clients, "the connections of the protocols and the clients differ");
+            }
+
+            pub(crate) fn has(&self, slot: ClientSlot) -> bool {
+                $(self.$module.get(slot).is_some())||*
             }
         }
     };

@@ -616,9 +616,8 @@ impl Shard {
         self.clients.check_wake_ups(&self.outbox);
         self.subscriptions.invariants(&self.clients, &self.logs, &self.turn);
         self.services.invariants(&self.clients, self.internal.publishes());
-        let sockets: Vec<_> = self.clients.ids().filter(|id| id.has_socket()).map(|id| id.slot).collect();
-        self.protocols.invariants(sockets.iter().copied());
-        self.driver.invariants(|slot| sockets.binary_search(&slot).is_ok());
+        self.protocols.invariants(self.clients.ids().filter(|id| id.has_socket()).map(|id| id.slot));
+        self.driver.invariants(|slot| self.protocols.has(slot));
         self.internal.invariants(&self.clients);
         self.api.invariants(&self.clients);
         self.queries.invariants();

@@ -65,7 +65,7 @@ pub(crate) trait ProtocolState {
     /// `None` if the slot is empty, or its connection has another protocol.
     fn get(&self, slot: ClientSlot) -> Option<&Self::Connection>;
 
-    /// The slots of its connections, in ascending order.
+    /// The slots of its connections.
     fn slots(&self) -> impl Iterator<Item = ClientSlot>;
 
     /// Drops caches and reused buffers.

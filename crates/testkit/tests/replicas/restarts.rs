@@ -50,7 +50,7 @@ struct World {
 }
 
 impl World {
-    fn new(seed: u64, has_scenario: bool) -> Self {
+    fn new(seed: u64, has_story: bool) -> Self {
         let mut metadata = ClusterMetadata::default();
         let classes = vec![Class { storage: Storage::Disk, ..catch_all() }];
         metadata.apply(&Batch { if_epoch: None, ops: vec![Op::SetClasses { classes, discard: Vec::new() }] });
@@ -69,7 +69,7 @@ impl World {
             early_trims: 0,
             kept: Vec::new(),
         };
-        world.network.story = has_scenario.then(Vec::new);
+        world.network.story = has_story.then(Vec::new);
         for at in NODES {
             world.start(at);
             world.join(at);
@@ -472,9 +472,9 @@ impl World {
     }
 }
 
-/// Returns the failure of a history, after its story if it `has_scenario`.
-fn failure(seed: u64, has_scenario: bool) -> Option<String> {
-    let mut world = World::new(seed, has_scenario);
+/// Returns the failure of a history, after its story if it `has_story`.
+fn failure(seed: u64, has_story: bool) -> Option<String> {
+    let mut world = World::new(seed, has_story);
     let result = catch_unwind(AssertUnwindSafe(|| world.run())).unwrap_or_else(|_| Err("panic".to_owned()));
     let story = world.network.story.unwrap_or_default().join("\n");
     result.err().map(|error| format!("{story}\nhistory {seed}: {error}"))
@@ -493,8 +493,8 @@ fn stops_and_new_generations_on_disk_lose_no_message() {
 fn replicas_apply_only_committed_trims() {
     let mut early_trims = 0;
     for seed in 0..super::setting("REPLICAS_SEEDS").unwrap_or(SEEDS) {
-        let run = |has_scenario| {
-            let mut world = World { has_trims: true, ..World::new(seed, has_scenario) };
+        let run = |has_story| {
+            let mut world = World { has_trims: true, ..World::new(seed, has_story) };
             (world.run(), world)
         };
         let (result, world) = run(false);

@@ -18,7 +18,7 @@ pub(super) use record::{SessionKey, Will};
 use super::ownership::Save;
 use super::session_event::SessionEvent;
 use holder::StoredSession;
-use multibeam_broker::clients::ledger::KeptCharge;
+use multibeam_broker::interface::KeptCharge;
 use multibeam_broker::records::{self, ClaimId, Holder, Payer, Records, Urgency};
 use multibeam_broker::services::ServiceContext;
 use multibeam_broker::services::topics::ServiceTopics;
