@@ -171,7 +171,7 @@ struct Group {
     has_native_member: bool,
     /// Whether a member is known to have read a lane.
     has_begun: bool,
-    /// Whether this shard has found progress that it has not stored itself. A lane without progress then gets
+    /// Whether this shard has found the stored progress of any lane. A lane without progress then gets
     /// a gap for evicted messages, even if it was claimed before that was known.
     has_found_progress: bool,
     /// For a new group: where each partition ended when its first lane started on this shard.
@@ -403,7 +403,7 @@ impl Groups {
         }
         self.records.receive(topics, turn);
         while let Some((id, claim_event)) = self.records.poll_event() {
-            let held = self.records.holder(id).expect("a claim with news exists");
+            let held = self.records.holder(id).expect("a claim with an event exists");
             let key = held.group.clone();
             let group = self.all.get_mut(&key).expect("a group outlives its claims");
             let claim = group.claims.get_mut(&held.progress.lane).expect("a lane outlives its claim");
