@@ -374,13 +374,13 @@ fn quiet_stream_leaves_a_draining_node_with_the_present_position() {
 
 #[test]
 fn id_that_is_owed_from_before_a_drain_is_sent_before_the_end() {
-    let mut node = node();
-    let mut first = Stream::open(&mut node, "topic=alarm.*", "");
+    let classes = classes_with(">", |class| class.partitions = 1);
+    let mut node = node_with(ShardConfig { classes, ..shard_config() });
+    let mut first = Stream::open(&mut node, "topic=a.*", "");
     first.summary(&mut node);
-    node.sockets.borrow_mut().reset(first.peer.socket);
-    node.advance(Duration::from_millis(100));
-    Publisher::new(&mut node).publish(&mut node, "alarm.b.c", "for others");
-    let mut stream = first.resume(&mut node, "topic=alarm.*");
+    Publisher::new(&mut node).publish(&mut node, "c.1", "for others");
+    // The log of this filter begins after its cursor, so a page moves that without an event.
+    let mut stream = first.resume(&mut node, "topic=b.*");
     assert_eq!(stream.summary(&mut node), ["subscribed"]);
     let within = Duration::from_millis(200);
     node.command(ShardCommand::Redirect(Redirect::Drain { until: node.now + 10 * within, within }));

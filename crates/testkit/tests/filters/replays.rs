@@ -4,7 +4,7 @@
 use super::{Subscriber, World, class};
 use crate::api::{ADMIN, request};
 use multibeam_broker::commands::call::{Call, CallMessage, CallSender};
-use multibeam_broker::commands::command::ShardCommand;
+use multibeam_broker::commands::command::{AdminCommand, ShardCommand};
 use multibeam_broker::config::{Access, ShardConfig};
 use multibeam_broker::groups::progress_topics;
 use multibeam_broker::stats::Stat;
@@ -247,16 +247,27 @@ fn lanes_that_a_group_has_not_stored_get_a_gap_however_late_their_progress_is_re
         world.node.advance(Duration::from_millis(500));
         member
     };
+    let publish_as_node = |world: &mut World, messages| {
+        let call = Call { sender: CallSender::Node, token: "".into(), request: request("", messages) };
+        let mut admin = world.node.mailbox_of(ADMIN);
+        admin.send_to_shard(0, ShardCommand::Call(1, Box::new(call)));
+        admin.flush();
+        world.node.run();
+        assert!(admin.receive::<AdminCommand>().is_some());
+        admin.drained();
+    };
+    let lanes = progress_topics(&example_class_set(classes), "g", "a.>").unwrap();
+    // Reading these takes many turns, in which the group already claims its lanes.
+    let delay =
+        |number| CallMessage { body: b"?".into(), ..CallMessage::deletion(format!("{}x{number}", lanes[0])) };
+    publish_as_node(&mut world, (0..200).map(delay).collect());
     read(&mut world);
     // This is what a power loss leaves if only the first lane of a new group was stored.
-    let lanes = progress_topics(&example_class_set(classes), "g", "a.>").unwrap();
-    let deletions = lanes[1..].iter().map(|topic| CallMessage::deletion(topic.to_string())).collect();
-    let call = Call { sender: CallSender::Node, token: "".into(), request: request("", deletions) };
-    let mut admin = world.node.mailbox_of(ADMIN);
-    admin.send_to_shard(0, ShardCommand::Call(1, Box::new(call)));
-    admin.flush();
-    world.node.run();
-    assert_eq!(world.node.stat(Stat::Values), 1);
+    publish_as_node(
+        &mut world,
+        lanes[1..].iter().map(|topic| CallMessage::deletion(topic.to_string())).collect(),
+    );
+    assert_eq!(world.node.stat(Stat::Values), 200 + 1);
 
     let topics = || (0..200).map(|number| format!("a.{number}"));
     world.publish(topics().chain(topics()));
