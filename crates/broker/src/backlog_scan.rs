@@ -1,4 +1,4 @@
-//! [`BacklogScan`]: finds the messages in memory that stored sessions and groups have not acknowledged, so
+//! `BacklogScan`: finds the messages in memory that stored sessions and groups have not acknowledged, so
 //! that they are evicted last (K2).
 //!
 //! ```text

@@ -18,7 +18,7 @@
 //! | [`partition`] | whether a publish is appended, forwarded, refused or a duplicate; snapshots; splits |
 //! | [`feed`] | how copies of topic logs reach other shards and nodes |
 //! | [`clients`] | admission, tokens and rights, the limits of each user, rates, redirects |
-//! | [`subscription`] | where a cursor starts, fan-out, gaps, conflation, and who is too slow |
+//! | [`subscription`] | where a cursor starts, fan-out, gaps (in `lookahead`), conflation, and who is too slow |
 //! | [`services`], [`groups`], [`presence`], [`records`], [`backlog_scan`], [`probe`], `connection_events` | features that are built on topics: which member gets a lane, who is present, who owns a session |
 //! | [`interface`] | the order in which a request passes these owners |
 //! | [`internal`], [`query`] | the client through which the services publish; the answers for operators |

@@ -11,8 +11,8 @@
 //!   evicted as a whole.
 //! * Its end offset, `head`, is that of its newest message, even if that message has been evicted.
 //! * On a proxy it follows a log of another node, because this node has no replica of the partition.
-//! * It may still have the state of an earlier generation of its partition, see [`outdated`].
-//! * It has departed if its partition no longer has its topic, see [`split`].
+//! * It may still have the state of an earlier generation of its partition, see `outdated`.
+//! * It has departed if its partition no longer has its topic, see `split`.
 //!
 //! Each topic has its own log, and the partition has none, because messages are retained per topic. In one
 //! log per partition, each topic would evict at its own pace, and leave holes between the messages of the

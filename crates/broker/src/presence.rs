@@ -10,7 +10,7 @@
 //! has joined the cluster anew. The leaders of the partitions delete the values of nodes that have left it.
 //!
 //! That list costs each of its readers as much as the topic has users. In large topics, clients read the
-//! [`summary`] instead.
+//! `summary` instead.
 
 mod summary;
 

@@ -124,7 +124,7 @@ impl QueriesState {
 
 impl Queries<'_> {
     /// Queues a query of the runtime thread, whose result is sent later with the same `id`. At
-    /// [`QUERIES_MAX`], the oldest result or query is dropped.
+    /// `QUERIES_MAX`, the oldest result or query is dropped.
     pub fn handle_query(&mut self, id: u64, query: Arc<Query>) {
         let QueriesState { open, results, .. } = self.state;
         if open.len() + results.len() >= QUERIES_MAX {

@@ -25,7 +25,7 @@ pub mod model;
 mod patcher;
 mod record;
 
-pub use claim::{ClaimEvent, is_disk_fault};
+pub use claim::{Claim, ClaimEvent, is_disk_fault};
 pub use evictions::{Eviction, Evictions, Received, eviction_of};
 pub use holder::Holder;
 pub use record::{Content, Owner, Record, Tag, Write};
@@ -42,7 +42,7 @@ use crate::services::topics::{
 use crate::stats::Stat;
 use crate::turn::wake::Wake;
 use crate::turn::{Turn, work};
-use claim::{Claim, Event, Operation, is_lack_of_capacity};
+use claim::{Event, Operation, is_lack_of_capacity};
 use multibeam_model::Time;
 use multibeam_model::budget::{Shares, Usage};
 use multibeam_model::class::{ClassSet, is_internal};

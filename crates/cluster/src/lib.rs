@@ -25,7 +25,7 @@
 //! | `isolation`, `pause_detector` | when a node counts as cut off, or as having been paused |
 //! | `elections` | when a voter stands for controller |
 //! | `controller` | failovers, exclusions and the set of voters |
-//! | `placement`, `assignment` | which nodes get the replicas of a partition, and which one should lead |
+//! | `placement`, `assignment` | the order of the nodes for a partition; which of them get its replicas, and which one should lead |
 //! | [`metadata`] | whether a proposed change is applied, such as one of an in-sync set |
 //! | `handshake`, `verification`, `duplicates` | whether a peer is the node of this cluster that it claims |
 //! | `rollback_check`, `survivors` | whether a disk has gone back in time; recovery without a majority |

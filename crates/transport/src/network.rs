@@ -1,43 +1,43 @@
 //! Networks of trusted proxies and load balancers.
 
+use ipnet::{IpNet, Ipv6Net};
 use std::fmt;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv6Addr};
 use std::str::FromStr;
 
-/// A network such as `10.0.0.0/8`, or a single address.
+/// A network such as `10.0.0.0/8`, or a single address. An IPv4 address is the same as its mapped IPv6 form.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Network {
-    /// An IPv6 address; IPv4 addresses are mapped.
-    first: u128,
-    /// Bits that all addresses of the network share.
-    mask: u128,
-}
+pub struct Network(Ipv6Net);
 
 impl Network {
     #[must_use]
     pub fn contains(&self, address: IpAddr) -> bool {
-        mapped(address) & self.mask == self.first
+        self.0.contains(&mapped(address))
+    }
+
+    fn new(network: IpNet) -> Self {
+        let host_bits = network.max_prefix_len() - network.prefix_len();
+        Self(Ipv6Net::new_assert(mapped(network.addr()), 128 - host_bits))
     }
 }
 
 impl fmt::Display for Network {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let first = Ipv6Addr::from(self.first).to_canonical();
-        let bits = if first.is_ipv4() { Ipv4Addr::BITS } else { Ipv6Addr::BITS };
-        write!(f, "{first}/{}", bits - self.mask.count_zeros())
+        let first = self.0.addr().to_canonical();
+        write!(f, "{first}/{}", self.0.prefix_len() - if first.is_ipv4() { 96 } else { 0 })
     }
 }
 
 impl From<IpAddr> for Network {
     fn from(address: IpAddr) -> Self {
-        Self { first: mapped(address), mask: u128::MAX }
+        Self::new(address.into())
     }
 }
 
-fn mapped(address: IpAddr) -> u128 {
+fn mapped(address: IpAddr) -> Ipv6Addr {
     match address {
-        IpAddr::V4(address) => address.to_ipv6_mapped().into(),
-        IpAddr::V6(address) => address.into(),
+        IpAddr::V4(address) => address.to_ipv6_mapped(),
+        IpAddr::V6(address) => address,
     }
 }
 
@@ -57,19 +57,12 @@ impl FromStr for Network {
     type Err = NetworkError;
 
     fn from_str(text: &str) -> Result<Self, NetworkError> {
-        let malformed = || NetworkError::Malformed(text.to_owned());
-        let (address, prefix) =
-            text.split_once('/').map_or((text, None), |(address, prefix)| (address, Some(prefix)));
-        let address: IpAddr = address.parse().map_err(|_| malformed())?;
-        let bits = if address.is_ipv4() { 32 } else { 128 };
-        let prefix = prefix.map_or(Ok(bits), str::parse::<u32>).map_err(|_| malformed())?;
-        let host_bits = bits.checked_sub(prefix).ok_or_else(malformed)?;
-        let mask = u128::MAX.checked_shl(host_bits).unwrap_or(0);
-        let first = mapped(address);
-        if first & !mask != 0 {
+        let network = text.parse::<IpAddr>().map(IpNet::from).or_else(|_| text.parse());
+        let network = network.map_err(|_| NetworkError::Malformed(text.to_owned()))?;
+        if network != network.trunc() {
             return Err(NetworkError::NotFirst(text.to_owned()));
         }
-        Ok(Self { first, mask })
+        Ok(Self::new(network))
     }
 }
 

@@ -369,13 +369,13 @@ impl<K: Kernel> Loop<K> {
                     Some(slot) => {
                         if let Some(connection) = self.connections.at_mut(slot) {
                             if readable {
-                                connection.flags.set(Flags::READABLE);
+                                connection.flags.insert(Flags::READABLE);
                             }
                             if writable {
-                                connection.flags.set(Flags::WRITABLE);
+                                connection.flags.insert(Flags::WRITABLE);
                             }
                             if ended {
-                                connection.flags.set(Flags::ENDING);
+                                connection.flags.insert(Flags::ENDING);
                             }
                         }
                         self.enqueue(slot, self.shard.needs(self.connections.id(slot)));
@@ -483,18 +483,24 @@ impl<K: Kernel> Loop<K> {
         // The shard may name a connection that has been closed since.
         let Some(connection) = self.connections.at_mut(slot) else { return };
         let has_whole_frame = connection.partial().is_some_and(|id| self.partial.is_ready(id));
-        let readable = connection.flags.has(Flags::READABLE) && !connection.flags.has(Flags::ENDED);
+        let readable = connection.flags.contains(Flags::READABLE) && !connection.flags.contains(Flags::ENDED);
         let output = !connection.tail.is_empty() || needs.wants_to_send;
-        if output && connection.flags.has(Flags::WRITABLE) && !connection.flags.has(Flags::WRITE_QUEUED) {
+        if output
+            && connection.flags.contains(Flags::WRITABLE)
+            && !connection.flags.contains(Flags::WRITE_QUEUED)
+        {
             let is_broadcast = needs.wants_to_send && self.shard.has_only_broadcasts(id);
             self.writers.push(slot, &mut connection.flags, is_broadcast);
         }
         // A stalled session takes no input. `poll_touched` reports it when it can go on.
-        if (readable || has_whole_frame) && !connection.flags.has(Flags::READ_QUEUED) && !needs.is_stalled {
-            connection.flags.set(Flags::READ_QUEUED);
+        if (readable || has_whole_frame)
+            && !connection.flags.contains(Flags::READ_QUEUED)
+            && !needs.is_stalled
+        {
+            connection.flags.insert(Flags::READ_QUEUED);
             // Behind a load balancer, the address is known after the PROXY header.
-            let is_handshaking =
-                connection.flags.has(Flags::HANDSHAKING) && !connection.flags.has(Flags::PROXY_HEADER);
+            let is_handshaking = connection.flags.contains(Flags::HANDSHAKING)
+                && !connection.flags.contains(Flags::PROXY_HEADER);
             if is_handshaking && self.shard.awaits_hello(id) {
                 self.queue_handshake(slot);
             } else {

@@ -72,7 +72,7 @@ pub struct Credentials<'a> {
     pub wants_receipts: bool,
     /// It wants to know the addresses of other nodes.
     pub wants_nodes: bool,
-    /// See [`Client::knows_ranges`](super::Client::knows_ranges).
+    /// See `Client::knows_ranges`.
     pub knows_ranges: bool,
 }
 

@@ -1,4 +1,4 @@
-//! [`LargeBodies`]: the bodies that connections are receiving or sending in pieces, and who is charged for
+//! `LargeBodies`: the bodies that connections are receiving or sending in pieces, and who is charged for
 //! them.
 //!
 //! An upload is charged to its connection from its first piece until its publish has a result. A body that is

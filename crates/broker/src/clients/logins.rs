@@ -205,7 +205,7 @@ impl Clients<'_> {
 
     /// Passes queued logins to the runtime thread.
     ///
-    /// It first queues the logins whose delay is over. It stops at [`LOGINS_MAX`] unanswered ones, or when
+    /// It first queues the logins whose delay is over. It stops at `LOGINS_MAX` unanswered ones, or when
     /// the ring to that thread is full.
     pub fn send_logins(&mut self) {
         let work_max = self.turn.end_of_share();

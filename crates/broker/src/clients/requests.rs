@@ -58,7 +58,7 @@ pub enum Answer {
         code: ErrorCode,
         outcome: Outcome,
     },
-    /// The results of a publish with keys, see [`Requests::results`].
+    /// The results of a publish with keys, see `Requests::results`.
     Results {
         request: RequestNumber,
     },

@@ -159,7 +159,7 @@ impl FeedsState {
         self.ends.checked.pop_first()
     }
 
-    /// Takes a request for a partition of this home shard. It is handled by [`Feeds::advance_end_checks`].
+    /// Takes a request for a partition of this home shard. It is handled by `Feeds::advance_end_checks`.
     pub fn queue_end_request(&mut self, from: Requester, partition: PartitionId, request: EndRequest) {
         self.ends.queued.push_back((from, partition, request));
     }

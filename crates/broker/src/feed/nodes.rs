@@ -275,7 +275,7 @@ impl Feeds<'_> {
     }
 
     /// Handles the logs that a node begins or ceases to follow. A request to follow is only queued here, and
-    /// is answered by [`Feeds::answer_requests`] after the commits of the turn.
+    /// is answered by `Feeds::answer_requests` after the commits of the turn.
     pub fn handle_follow_changes(
         &mut self,
         node: NodeId,

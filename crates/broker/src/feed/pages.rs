@@ -100,7 +100,7 @@ impl PageRequests {
 
 impl FeedsState {
     /// Takes a request for a page of a partition of this home shard. It is handled by
-    /// [`Feeds::answer_page_requests`].
+    /// `Feeds::answer_page_requests`.
     pub fn queue_page_request(&mut self, from: Requester, number: u64, request: Box<PageRequest>) {
         let address = ReturnAddress { to: from, number, partition: request.name.partition };
         self.pages.queued.push_back((address, request));

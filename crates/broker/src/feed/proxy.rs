@@ -63,7 +63,7 @@ impl FeedsState {
         self.upstreams.entry(partition).or_default().count_answer();
     }
 
-    /// This node has got a replica of a partition, or has lost it. See [`Feeds::poll_scan`].
+    /// This node has got a replica of a partition, or has lost it. See `Feeds::poll_scan`.
     pub fn begin_switch(&mut self, partition: PartitionId) {
         self.note_rerouted(partition);
         self.scans.begin(partition, Task::Switch);

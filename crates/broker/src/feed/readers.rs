@@ -58,7 +58,7 @@ impl Follow {
 }
 
 impl Feeds<'_> {
-    /// Takes the request of another shard. It is answered by [`Feeds::answer_requests`]. `copy` is the copy
+    /// Takes the request of another shard. It is answered by `Feeds::answer_requests`. `copy` is the copy
     /// on that shard, `share` the user whose fair share of the ring its messages use, and `user_bytes` the
     /// memory that is charged there to the user who has opened it.
     pub fn handle_follow(

@@ -54,7 +54,7 @@ pub(super) enum Relisted {
 
 impl Logs {
     /// Evicts messages until their memory is within the budget. A small excess may be left for the next call,
-    /// see [`CORRECTIONS_MAX`].
+    /// see `CORRECTIONS_MAX`.
     #[inline]
     pub fn keep_within_budget(&mut self) {
         while self.pools.exceeds(self.budgets.messages)
@@ -65,7 +65,7 @@ impl Logs {
     }
 
     /// Evicts idle topics until their memory is within the budget. A small excess may be left for the next
-    /// call, see [`CORRECTIONS_MAX`].
+    /// call, see `CORRECTIONS_MAX`.
     #[inline]
     pub fn evict_idle(&mut self) {
         while self.idle.exceeds(self.budgets.topics)

@@ -1,4 +1,4 @@
-//! [`Frames`]: the messages of a topic log as encoded frames, in one or more [segments](Segment).
+//! [`Frames`]: the messages of a topic log as encoded frames, in one or more segments.
 //!
 //! ```text
 //!           sealed, oldest first          open
@@ -282,7 +282,7 @@ pub struct StoredFrame<'a> {
 }
 
 impl<'a> StoredFrame<'a> {
-    /// Parses a frame written by [`Frames::push`].
+    /// Parses a frame written by `Frames::push`.
     pub fn of(frame: &'a [u8]) -> Self {
         let header = 1 + varint_len(&frame[1..]);
         let channel = varint_len(&frame[header..]);

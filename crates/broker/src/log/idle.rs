@@ -4,7 +4,7 @@
 //!   on each shard, in the ledger.
 //! * A log with readers on other nodes is charged to a budget as large as `topics_bytes_max`, in which larger
 //!   users are refused first.
-//! * A log without subscribers and readers is charged to `topics_bytes_max`, see [`super::memory`].
+//! * A log without subscribers and readers is charged to `topics_bytes_max`, see `super::memory`.
 //!
 //! So a subscription can't take the space of stored topics, and a publish never has to be refused for lack of
 //! it.

@@ -1,4 +1,4 @@
-//! [`Loan`]: the memory of the children of a split, which counts against no budget until their parents have
+//! `Loan`: the memory of the children of a split, which counts against no budget until their parents have
 //! dropped what has moved (G10).
 //!
 //! Full budgets are normal, so a copy that counted against them would evict messages and refuse values. It
@@ -6,8 +6,8 @@
 //! the plan is dropped.
 //!
 //! After the switch, the logs and values of the children move to their usual budgets. A parent is often on
-//! another shard, and drops its topics within a fraction of [`REPAID_AFTER`], so that time stands in for a
-//! message from there. A [temporary limit](super::temporary_limit) covers what those budgets can't hold, so
+//! another shard, and drops its topics within a fraction of `REPAID_AFTER`, so that time stands in for a
+//! message from there. A temporary limit covers what those budgets can't hold, so
 //! this repayment evicts nothing.
 
 use super::Logs;

@@ -116,7 +116,7 @@ impl Logs {
     }
 
     /// Records that the running backlog scan has admitted the messages of a log after `cursor`. They get
-    /// their pin from [`Logs::mark_early`] or [`Logs::settle_mark`].
+    /// their pin from `Logs::mark_early` or [`Logs::settle_mark`].
     pub fn admit_after(&mut self, slot: LogSlot, cursor: Position) {
         let log = &self[slot];
         // The log needs no pin if the cursor has passed all its messages.

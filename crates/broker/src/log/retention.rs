@@ -151,7 +151,7 @@ impl Logs {
 
     /// Evicts messages that exceed the age limit of their class or have expired, surplus that is not young
     /// any more, and values whose time to live is over. The work of one call is bounded, and
-    /// [`Logs::next_expiry`] stays in the past while some is left. This also continues what a change of the
+    /// `Logs::next_expiry` stays in the past while some is left. This also continues what a change of the
     /// classes has left to do.
     pub fn expire(&mut self, now: Time) {
         self.values.expire(now);

@@ -1,4 +1,4 @@
-//! [`Segment`]: consecutive messages of a topic log as encoded frames in one buffer.
+//! `Segment`: consecutive messages of a topic log as encoded frames in one buffer.
 //!
 //! ```text
 //!  entries      │ 17 │ 18 │ 21 │              offset, previous offset, arrival, start of the frame

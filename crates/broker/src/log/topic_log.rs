@@ -12,8 +12,8 @@
 //! ```
 //!
 //! The original log of a topic in memory has its history. Other logs only have copies of the latest messages,
-//! which all their subscribers share, see [`super::limits`]. They read earlier ones from the topics, see
-//! [`super::pages`].
+//! which all their subscribers share, see `super::limits`. They read earlier ones from the topics, see
+//! `super::pages`.
 //!
 //! A message has an offset in its partition, which is the same on all nodes, and an index, which counts the
 //! messages of this log on this shard. The offsets of a topic are not consecutive, so each message has a

@@ -24,6 +24,7 @@ use multibeam_model::identity::ClientId;
 use multibeam_model::ids::LogSlot;
 use multibeam_model::{ConnectionId, ShardId, Time};
 use multibeam_wire::{ErrorCode, Offset, Outcome, ProducerId, Publish, fill_template};
+use slab::Slab;
 use smol_str::SmolStr;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -43,7 +44,7 @@ pub struct Target {
 #[derive(Debug)]
 #[must_use]
 pub enum Reply {
-    /// The result of a publish that was taken with [`Partitions::store`].
+    /// The result of a publish that was taken with `Partitions::store`.
     One(ConnectionId, RequestNumber, PublishResult),
     /// A request with its results: a publish, or those of its keys that have one home shard.
     Request(Box<PublishRequest>),
@@ -471,9 +472,8 @@ pub(super) const REPLY_SLOT_MAX: Duration = Duration::from_millis(20);
 /// Pending requests by slot. Each has a reply slot, or counts against the bytes of waiting publishes.
 #[derive(Debug)]
 pub(super) struct PendingRequests {
-    /// Each request with its number. The empty slots are listed in `free`.
-    slots: Vec<Option<(u64, PendingRequest)>>,
-    free: Vec<u32>,
+    /// Each request with its number.
+    slots: Slab<(u64, PendingRequest)>,
     next_number: u64,
     /// Requests of other shards in the order in which they came. Some have ended.
     recent: VecDeque<RecentRequest>,
@@ -486,14 +486,7 @@ pub(super) struct PendingRequests {
 impl PendingRequests {
     pub(super) fn new(threads: usize) -> Self {
         let late_results = vec![VecDeque::new(); threads];
-        Self {
-            slots: Vec::new(),
-            free: Vec::new(),
-            next_number: 0,
-            recent: VecDeque::new(),
-            late_results,
-            late_awaited: 0,
-        }
+        Self { slots: Slab::new(), next_number: 0, recent: VecDeque::new(), late_results, late_awaited: 0 }
     }
 
     pub(super) const fn awaits_late_results(&self) -> bool {
@@ -502,7 +495,7 @@ impl PendingRequests {
 
     /// The slot of the next request.
     fn vacancy(&self) -> u32 {
-        self.free.last().copied().unwrap_or(self.slots.len() as u32)
+        self.slots.vacant_key() as u32
     }
 
     /// Stores a request in the slot that [`PendingRequests::vacancy`] returns. One that holds a reply slot is
@@ -514,10 +507,7 @@ impl PendingRequests {
         if request.reply_slot == ReplySlot::Held {
             self.recent.push_back(RecentRequest { since: now, slot, number });
         }
-        match self.free.pop() {
-            Some(slot) => self.slots[slot as usize] = Some((number, request)),
-            None => self.slots.push(Some((number, request))),
-        }
+        self.slots.insert((number, request));
     }
 
     /// When [`PendingRequests::pop_old`] has to be called.
@@ -529,7 +519,7 @@ impl PendingRequests {
     /// `recent`.
     fn pop_old(&mut self, now: Time) -> Option<RecentRequest> {
         while let Some(old) = self.recent.pop_front_if(|oldest| oldest.since + REPLY_SLOT_MAX <= now) {
-            if let Some(Some((number, _))) = self.slots.get(old.slot as usize)
+            if let Some((number, _)) = self.slots.get(old.slot as usize)
                 && *number == old.number
             {
                 return Some(old);
@@ -540,18 +530,15 @@ impl PendingRequests {
 
     /// Sets the result of one message. Returns the request if it was the last.
     fn settle(&mut self, slot: u32, index: u32, result: PublishResult) -> Option<PendingRequest> {
-        let entry = &mut self.slots[slot as usize];
-        let (_, pending) = entry.as_mut().expect("a request stays until all its messages have a result");
+        let (_, pending) = &mut self.slots[slot as usize];
         pending.request.results[index as usize] = result;
         pending.missing -= 1;
-        let (_, settled) = entry.take_if(|(_, pending)| pending.missing == 0)?;
-        self.free.push(slot);
-        Some(settled)
+        (pending.missing == 0).then(|| self.slots.remove(slot as usize).1)
     }
 
     /// Frees the reply slot of a request, unless it has none. Returns the shard that has to be told.
     fn free_reply_slot(&mut self, slot: u32) -> Option<ShardId> {
-        let (_, request) = self.slots[slot as usize].as_mut()?;
+        let (_, request) = self.slots.get_mut(slot as usize)?;
         if request.reply_slot != ReplySlot::Held {
             return None;
         }
@@ -561,9 +548,8 @@ impl PendingRequests {
 
     /// Frees the table if no request is pending.
     pub(super) fn release_memory(&mut self) {
-        if self.free.len() == self.slots.len() {
-            self.slots = Vec::new();
-            self.free = Vec::new();
+        if self.slots.is_empty() {
+            self.slots = Slab::new();
             self.recent = VecDeque::new();
         }
     }

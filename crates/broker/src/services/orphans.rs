@@ -1,4 +1,4 @@
-//! [`Orphans`]: finds the last values that belong to nodes that have left the cluster, in the partitions that
+//! `Orphans`: finds the last values that belong to nodes that have left the cluster, in the partitions that
 //! this shard leads.
 //!
 //! It scans the values after each change of the members or the leaders. A publish of such a node may still be

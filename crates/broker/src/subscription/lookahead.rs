@@ -86,7 +86,7 @@ pub struct Gap {
     pub from: Position,
     pub to: Position,
     /// The end of the range that the client is told of. It is beyond `to` if the gap stands for later holes
-    /// too, see [`Ranges`].
+    /// too, see `Ranges`.
     pub through: Position,
     pub reason: GapReason,
 }

@@ -3,7 +3,7 @@
 //!
 //! The partitions are served round-robin. Among the cursors of one partition, this is a k-way merge by
 //! position. A message is only sent when no other cursor can have an earlier one. A cursor that has no
-//! message at hand sets a [`Bound`] instead:
+//! message at hand sets a `Bound` instead:
 //!
 //! * A cursor that has not resumed yet may have any message. Its start wakes the client.
 //! * A cursor that needs a page has no message before the position after it. The page wakes the client.

@@ -70,7 +70,7 @@ pub(crate) struct Send {
     pub(crate) extent: Extent,
 }
 
-/// What a [`Send`] has before its last message. The constants stand for single messages to MQTT clients.
+/// What a `Send` has before its last message. The constants stand for single messages to MQTT clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Extent(u32);
 

@@ -82,7 +82,7 @@ pub fn next_candidate<'a>(name: &'a str, filter: &'a str) -> Option<Cow<'a, str>
 }
 
 /// Lists the values of the topics that a filter matches. It examines about `step` entries at most. `seek` is
-/// as for [`scan`].
+/// as for `scan`.
 ///
 /// The search gives up once a filter has a sixteenth of `step` more matches than it has skipped ranges.
 pub fn list_matches<Name: AsRef<str>, T, Entries: Iterator<Item = (Name, T)>>(

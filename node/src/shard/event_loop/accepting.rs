@@ -119,16 +119,16 @@ impl<K: Kernel> Loop<K> {
         let is_handshaking = self.has_costly_handshakes();
         self.connections.occupy(token, sock);
         if let Some(connection) = self.connections.at_mut(token.slot()) {
-            connection.flags.set(Flags::OPENING);
+            connection.flags.insert(Flags::OPENING);
             // The listener reports a connection only with its first bytes, so it is read and answered in this
             // turn.
-            connection.flags.set(Flags::READABLE);
-            connection.flags.set(Flags::WRITABLE);
+            connection.flags.insert(Flags::READABLE);
+            connection.flags.insert(Flags::WRITABLE);
             if is_handshaking {
-                connection.flags.set(Flags::HANDSHAKING);
+                connection.flags.insert(Flags::HANDSHAKING);
             }
             if is_proxied {
-                connection.flags.set(Flags::PROXY_HEADER);
+                connection.flags.insert(Flags::PROXY_HEADER);
             }
         }
         let id = self.connections.id(token.slot());
@@ -164,9 +164,9 @@ impl<K: Kernel> Loop<K> {
             "displacing a connection that is not admitted"
         );
         if let Some(connection) = self.connections.at_mut(id.slot) {
-            connection.flags.set(Flags::DISPLACED);
+            connection.flags.insert(Flags::DISPLACED);
             // Closing a socket with unread input would reset it, and its client might miss the close frame.
-            connection.flags.set(Flags::READABLE);
+            connection.flags.insert(Flags::READABLE);
         }
         if self.shard.closing(id).is_none() {
             self.refuse(id.slot, code, now);

@@ -54,8 +54,8 @@ impl<K: Kernel> Loop<K> {
             }
             // The deadline of the first call stays, so that a client can't extend it.
             let closing = *connection.closing_mut().get_or_insert(Closing { deadline, discarded: 0 });
-            if bye_sent && !connection.flags.has(Flags::SHUT) {
-                connection.flags.set(Flags::SHUT);
+            if bye_sent && !connection.flags.contains(Flags::SHUT) {
+                connection.flags.insert(Flags::SHUT);
                 if let Some(sock) = self.connections.sock(slot) {
                     self.kernel.shutdown(sock);
                 }
@@ -63,8 +63,8 @@ impl<K: Kernel> Loop<K> {
             let flags = self.connections.flags(slot);
             // A displaced connection does not wait for its client, and only reads the input that has already
             // arrived.
-            let lingers = !flags.has(Flags::ENDED)
-                && (!flags.has(Flags::DISPLACED) || flags.has(Flags::READABLE))
+            let lingers = !flags.contains(Flags::ENDED)
+                && (!flags.contains(Flags::DISPLACED) || flags.contains(Flags::READABLE))
                 && !mutations::on(Mutation::NoLinger);
             // Other users need the memory now.
             let is_costly = code == CloseCode::UsersBytesMax
@@ -74,7 +74,7 @@ impl<K: Kernel> Loop<K> {
             // from being accepted.
             let is_full =
                 self.connections.open() > self.limits.connections_max || self.shard.is_short_of_memory();
-            let waits_for_client = bye_sent || !flags.has(Flags::WRITABLE);
+            let waits_for_client = bye_sent || !flags.contains(Flags::WRITABLE);
             let is_in_the_way = matches!(code, CloseCode::ConnectionsMax | CloseCode::UsersBytesMax)
                 && is_full
                 && self.shard.was_admitted(id)

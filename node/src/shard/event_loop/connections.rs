@@ -11,67 +11,55 @@ use multibeam_broker::collections::columns::{Column, Table};
 use multibeam_model::{ConnectionId, Time};
 use multibeam_transport::Transport;
 
-/// State flags of a connection.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Flags {
-    bits: u16,
+bitflags::bitflags! {
+    /// State flags of a connection.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+    pub(super) struct Flags: u16 {
+        /// A read may return something. Cleared only by `Again` and by a drained read.
+        const READABLE = 1 << 0;
+        /// A send may make progress. Cleared only by `Again` and `OutOfBuffers`.
+        const WRITABLE = 1 << 1;
+        /// The end of the stream was read.
+        const ENDED = 1 << 2;
+        /// The slot is in `readers` or `handshakes`.
+        const READ_QUEUED = 1 << 3;
+        /// The slot is in the priority queue of `writers`.
+        const WRITE_QUEUED = 1 << 4;
+        /// The slot is in the queue of `writers` for broadcasts.
+        const BROADCAST_QUEUED = 1 << 5;
+        /// BYE was sent and the sending half closed.
+        const SHUT = 1 << 6;
+        /// An edge reported the end of the stream or an error. The loop must read up to it, as no other edge
+        /// may follow.
+        const ENDING = 1 << 7;
+        /// The connection comes from a load balancer, whose PROXY header was not read yet.
+        const PROXY_HEADER = 1 << 8;
+        /// A send has failed. The slot is in `due`, and the connection is closed with the timers, which are
+        /// limited.
+        const BROKEN = 1 << 9;
+        /// The first bytes, which tell the transport, have not arrived.
+        const OPENING = 1 << 10;
+        /// The connection has TLS or WebSocket.
+        const TRANSPORT = 1 << 11;
+        /// The TLS handshake is not answered yet, or the HELLO not handled. Such connections are read
+        /// round-robin by address.
+        const HANDSHAKING = 1 << 12;
+        /// The connection comes from a trusted proxy, whose HTTP request may name the client.
+        const FORWARDED = 1 << 13;
+        /// The socket has accepted all of the last send, which had the full length.
+        const KEEPS_UP = 1 << 14;
+        /// Another connection needs its slot or its socket, so it is closed as soon as BYE is sent and its
+        /// input is read.
+        const DISPLACED = 1 << 15;
+    }
 }
 
 impl Flags {
-    /// A read may return something. Cleared only by `Again` and by a drained read.
-    pub(super) const READABLE: Self = Self { bits: 1 << 1 };
-    /// A send may make progress. Cleared only by `Again` and `OutOfBuffers`.
-    pub(super) const WRITABLE: Self = Self { bits: 1 << 2 };
-    /// The end of the stream was read.
-    pub(super) const ENDED: Self = Self { bits: 1 << 3 };
-    /// The slot is in `readers` or `handshakes`.
-    pub(super) const READ_QUEUED: Self = Self { bits: 1 << 4 };
-    /// The slot is in the priority queue of `writers`.
-    pub(super) const WRITE_QUEUED: Self = Self { bits: 1 << 5 };
-    /// The slot is in the queue of `writers` for broadcasts.
-    pub(super) const BROADCAST_QUEUED: Self = Self { bits: 1 << 13 };
-    /// BYE was sent and the sending half closed.
-    pub(super) const SHUT: Self = Self { bits: 1 << 6 };
-    /// An edge reported the end of the stream or an error. The loop must read up to it, as no other edge may
-    /// follow.
-    pub(super) const ENDING: Self = Self { bits: 1 << 7 };
-    /// The connection comes from a load balancer, whose PROXY header was not read yet.
-    pub(super) const PROXY_HEADER: Self = Self { bits: 1 << 8 };
-    /// A send has failed. The slot is in `due`, and the connection is closed with the timers, which are
-    /// limited.
-    pub(super) const BROKEN: Self = Self { bits: 1 << 9 };
-    /// The first bytes, which tell the transport, have not arrived.
-    pub(super) const OPENING: Self = Self { bits: 1 << 10 };
-    /// The connection has TLS or WebSocket.
-    pub(super) const TRANSPORT: Self = Self { bits: 1 << 11 };
-    /// The TLS handshake is not answered yet, or the HELLO not handled. Such connections are read round-robin
-    /// by address.
-    pub(super) const HANDSHAKING: Self = Self { bits: 1 << 12 };
-    /// The connection comes from a trusted proxy, whose HTTP request may name the client.
-    pub(super) const FORWARDED: Self = Self { bits: 1 };
-    /// The socket has accepted all of the last send, which had the full length.
-    pub(super) const KEEPS_UP: Self = Self { bits: 1 << 14 };
-    /// Another connection needs its slot or its socket, so it is closed as soon as BYE is sent and its input
-    /// is read.
-    pub(super) const DISPLACED: Self = Self { bits: 1 << 15 };
-
-    pub(super) const fn has(self, flag: Self) -> bool {
-        self.bits & flag.bits != 0
-    }
-
-    pub(super) const fn set(&mut self, flag: Self) {
-        self.bits |= flag.bits;
-    }
-
-    /// Clears the flag; returns whether it was set.
-    pub(super) const fn take(&mut self, flag: Self) -> bool {
-        let was = self.has(flag);
-        self.clear(flag);
-        was
-    }
-
-    pub(super) const fn clear(&mut self, flag: Self) {
-        self.bits &= !flag.bits;
+    /// Removes the flag, and returns whether it was set.
+    pub(super) fn take(&mut self, flag: Self) -> bool {
+        let was_set = self.contains(flag);
+        self.remove(flag);
+        was_set
     }
 }
 
@@ -224,7 +212,7 @@ impl<S> Connections<S> {
 
     pub(super) fn set_transport(&mut self, slot: u32, transport: Transport) {
         let Some(connection) = self.table.at_mut(slot) else { return };
-        connection.flags.set(Flags::TRANSPORT);
+        connection.flags.insert(Flags::TRANSPORT);
         self.transports.put(slot, transport);
     }
 

@@ -64,7 +64,7 @@ impl<K: Kernel> Loop<K> {
         let id = self.connections.id(slot);
         // The connection may have been closed while its slot was waiting in `due`.
         let Some(connection) = self.connections.at_mut(slot) else { return };
-        if connection.flags.has(Flags::BROKEN) {
+        if connection.flags.contains(Flags::BROKEN) {
             return self.close(slot, CloseReason::PeerReset, CloseMode::Regular);
         }
         if self.stop_at.is_some_and(|at| at <= now) {
@@ -73,14 +73,14 @@ impl<K: Kernel> Loop<K> {
         if connection.retry_at().is_some_and(|at| at <= now) {
             // A send has failed for lack of memory, and no edge says when to try again.
             connection.set_retry_at(None);
-            connection.flags.set(Flags::WRITABLE);
+            connection.flags.insert(Flags::WRITABLE);
         }
         connection.free_unused();
         if self.resumed_at.is_some() {
             self.shard.restart_timeouts(id, now);
         }
         // Input that this node has not read yet may have a heartbeat, so the client must not count as silent.
-        let unread = connection.flags.has(Flags::READABLE) || self.shard.stalled(id).is_some();
+        let unread = connection.flags.contains(Flags::READABLE) || self.shard.stalled(id).is_some();
         // This charges the socket's buffers to the user, which may close the session.
         self.measure_buffers(slot, now);
         // The session handles its expired deadlines. The result is true only if the client has ended its

@@ -40,8 +40,8 @@ impl<K: Kernel> Loop<K> {
         {
             // The entry may be from a connection that has been closed, and the slot may have a new one.
             let Some(connection) = self.connections.at_mut(slot) else { continue };
-            if connection.flags.has(Flags::HANDSHAKING) && connection.flags.take(Flags::READ_QUEUED) {
-                connection.flags.clear(Flags::HANDSHAKING);
+            if connection.flags.contains(Flags::HANDSHAKING) && connection.flags.take(Flags::READ_QUEUED) {
+                connection.flags.remove(Flags::HANDSHAKING);
                 self.refuse(slot, CloseCode::HandshakesMax, now);
                 // The refusal has to be sent, and the input is now discarded through the ordinary queue.
                 self.enqueue(slot, self.shard.needs(self.connections.id(slot)));

@@ -53,8 +53,8 @@ impl<K: Kernel> Loop<K> {
             let connection = self.connections.at(slot)?;
             let id = self.connections.id(slot);
             let stalled = self.shard.stalled(id).is_some();
-            let reads = !connection.flags.has(Flags::ENDED) && !stalled;
-            let readable = connection.flags.has(Flags::READABLE);
+            let reads = !connection.flags.contains(Flags::ENDED) && !stalled;
+            let readable = connection.flags.contains(Flags::READABLE);
             Some(Asleep {
                 token: self.connections.token(slot),
                 awaits_read_edge: reads && !readable,

@@ -23,7 +23,7 @@ impl<K: Kernel> Loop<K> {
         // A trusted proxy may begin with a PROXY header, which is not part of the client's bytes.
         let mut header = 0;
         let flags = self.connections.flags(slot);
-        if flags.has(Flags::PROXY_HEADER) {
+        if flags.contains(Flags::PROXY_HEADER) {
             let first = &self.scratch[..end];
             let step = match sniff(first) {
                 None => Ok(Step::Partial(end + 1)),
@@ -36,7 +36,7 @@ impl<K: Kernel> Loop<K> {
                 Ok(Step::Frame(client, length)) => {
                     header = length;
                     self.handle_proxy_header(slot, client);
-                    if flags.has(Flags::HANDSHAKING) {
+                    if flags.contains(Flags::HANDSHAKING) {
                         // The remaining bytes wait in the round-robin queue of the client's address.
                         return ControlFlow::Break(Received { used: header, needed: 1 });
                     }
@@ -44,7 +44,7 @@ impl<K: Kernel> Loop<K> {
                 Err(error) => self.refuse(slot, Rejection::from(error).close_code(), now),
             }
         }
-        if !flags.has(Flags::PROXY_HEADER)
+        if !flags.contains(Flags::PROXY_HEADER)
             && [&b"\r\n\r\n\0"[..], b"PROXY "].iter().any(|it| self.scratch[..end].starts_with(it))
         {
             self.refuse(slot, CloseCode::BadProxyHeader, now);
@@ -73,7 +73,7 @@ impl<K: Kernel> Loop<K> {
                 .set_transport(slot, Transport::new(kind, &self.transports).requiring_tls(requires_tls)),
         }
         if let Some(connection) = self.connections.at_mut(slot) {
-            connection.flags.clear(Flags::OPENING);
+            connection.flags.remove(Flags::OPENING);
         }
         ControlFlow::Continue(header)
     }
@@ -95,11 +95,11 @@ impl<K: Kernel> Loop<K> {
     fn handle_proxy_header(&mut self, slot: u32, client: Option<IpAddr>) {
         let trusted = &self.limits.trusted_proxies;
         if let Some(connection) = self.connections.at_mut(slot) {
-            connection.flags.clear(Flags::PROXY_HEADER);
+            connection.flags.remove(Flags::PROXY_HEADER);
             // A load balancer passes on what its client has sent, so the request only counts if that client
             // is a proxy too.
             if client.is_none_or(|client| trusted.iter().any(|network| network.contains(client))) {
-                connection.flags.set(Flags::FORWARDED);
+                connection.flags.insert(Flags::FORWARDED);
             }
         }
         if let Some(client) = client {

@@ -72,15 +72,15 @@ impl<K: Kernel> Loop<K> {
     /// for this turn is used up.
     fn read_one(&mut self, slot: u32, now: Time) -> AfterRead {
         let mut budget = self.limits.read_budget;
-        if self.connections.flags(slot).has(Flags::TRANSPORT) {
+        if self.connections.flags(slot).contains(Flags::TRANSPORT) {
             budget = budget.min(transporting::READ_BYTES_MAX);
         }
         let flags = self.connections.flags(slot);
-        let waits_for_address = flags.has(Flags::HANDSHAKING) && flags.has(Flags::PROXY_HEADER);
+        let waits_for_address = flags.contains(Flags::HANDSHAKING) && flags.contains(Flags::PROXY_HEADER);
         loop {
             // Once the PROXY header has named the client, its handshake has to wait in the queue of that
             // address.
-            let knows_address = !self.connections.flags(slot).has(Flags::PROXY_HEADER);
+            let knows_address = !self.connections.flags(slot).contains(Flags::PROXY_HEADER);
             if (waits_for_address && knows_address) || self.shard.stalled(self.connections.id(slot)).is_some()
             {
                 break;
@@ -96,7 +96,7 @@ impl<K: Kernel> Loop<K> {
                 continue;
             }
             let flags = self.connections.flags(slot);
-            if !flags.has(Flags::READABLE) || flags.has(Flags::ENDED) {
+            if !flags.contains(Flags::READABLE) || flags.contains(Flags::ENDED) {
                 break;
             }
             if budget == 0 {
@@ -128,7 +128,7 @@ impl<K: Kernel> Loop<K> {
         let flags = &mut connection.flags;
         match result {
             Ok(Read { bytes: 0, .. }) => {
-                flags.set(Flags::ENDED);
+                flags.insert(Flags::ENDED);
                 self.peer_ended(slot, now);
                 Visit::Over
             }
@@ -137,9 +137,9 @@ impl<K: Kernel> Loop<K> {
                 // A drained socket saves the read that would return `Again`. But if an edge has already
                 // reported the end of the stream, no other will follow, so the loop has to read up to that
                 // end.
-                let over = drained && !flags.has(Flags::ENDING);
+                let over = drained && !flags.contains(Flags::ENDING);
                 if over {
-                    flags.clear(Flags::READABLE);
+                    flags.remove(Flags::READABLE);
                 }
                 if let Some(at) = connection.buffered.add(bytes, now) {
                     self.timers.set(slot, at);
@@ -150,7 +150,7 @@ impl<K: Kernel> Loop<K> {
                 if over { Visit::Over } else { Visit::More }
             }
             Err(Errno::Again) => {
-                flags.clear(Flags::READABLE);
+                flags.remove(Flags::READABLE);
                 Visit::Over
             }
             // No edge follows an interruption, so the socket stays readable. It counts as a byte, so that
@@ -198,7 +198,7 @@ impl<K: Kernel> Loop<K> {
         if self.shard.closing(self.connections.id(slot)).is_some() {
             return self.discard_partial(slot);
         }
-        if flags.has(Flags::OPENING) {
+        if flags.contains(Flags::OPENING) {
             // The transport is chosen by the first bytes of the connection, so they are needed in one piece.
             let earlier = partial.map_or(&[][..], |id| self.partial.bytes(id));
             self.scratch[..earlier.len()].copy_from_slice(earlier);
@@ -236,7 +236,7 @@ impl<K: Kernel> Loop<K> {
         // native header.
         let needed = if start == 0 { needed.min(1) } else { needed };
         let mut end = start + count;
-        let has_transport = self.connections.flags(slot).has(Flags::TRANSPORT);
+        let has_transport = self.connections.flags(slot).contains(Flags::TRANSPORT);
         if has_transport {
             if let Some(id) = partial {
                 self.scratch[start..start + held].copy_from_slice(&self.partial.bytes(id)[start..]);

@@ -59,8 +59,8 @@ impl Writers {
     #[inline]
     pub(super) fn push(&mut self, slot: u32, flags: &mut Flags, is_broadcast: bool) {
         let (queue, flag) = self.queue(if is_broadcast { Queue::Broadcasts } else { Queue::Priority });
-        if !flags.has(flag) {
-            flags.set(flag);
+        if !flags.contains(flag) {
+            flags.insert(flag);
             queue.push(slot);
         }
     }
@@ -161,21 +161,21 @@ impl<K: Kernel> Loop<K> {
         // Without the flag, the entry belongs to an earlier connection in this slot, or the other queue has
         // served the connection.
         let Some(connection) =
-            self.connections.at_mut(slot).filter(|connection| connection.flags.has(queued))
+            self.connections.at_mut(slot).filter(|connection| connection.flags.contains(queued))
         else {
             return;
         };
         // Clearing both flags voids the entry in the other queue, since a socket may be in a batch only once.
-        connection.flags.clear(Flags::WRITE_QUEUED);
-        connection.flags.clear(Flags::BROADCAST_QUEUED);
-        if !connection.flags.has(Flags::WRITABLE) {
+        connection.flags.remove(Flags::WRITE_QUEUED);
+        connection.flags.remove(Flags::BROADCAST_QUEUED);
+        if !connection.flags.contains(Flags::WRITABLE) {
             return;
         }
         let tail = connection.tail.len();
         let flags = connection.flags;
         // For a client that has timed out before its protocol was known, `mute_if_silent` sets a transport
         // that drops the BYE.
-        if flags.has(Flags::TRANSPORT) || (flags.has(Flags::OPENING) && self.mute_if_silent(slot)) {
+        if flags.contains(Flags::TRANSPORT) || (flags.contains(Flags::OPENING) && self.mute_if_silent(slot)) {
             return self.stage_encoded(slot, tail, now);
         }
         let bytes_start = self.staged_bytes.len();
@@ -185,7 +185,7 @@ impl<K: Kernel> Loop<K> {
         let mut len = 0;
         if tail < self.limits.send_bytes {
             let id = self.connections.id(slot);
-            let is_long = flags.has(Flags::KEEPS_UP) && self.shard.needs(id).can_restage;
+            let is_long = flags.contains(Flags::KEEPS_UP) && self.shard.needs(id).can_restage;
             let factor = if is_long { LARGE_SEND_FACTOR } else { 1 };
             let bytes_max = factor * self.limits.send_bytes - tail;
             let staging = Staging {
@@ -262,14 +262,14 @@ impl<K: Kernel> Loop<K> {
     fn handle_send_result(&mut self, send: &StagedSend, done: Result<usize, Errno>, now: Time) {
         let slot = send.slot;
         let Some(connection) = self.connections.at_mut(slot) else { return };
-        let has_transport = connection.flags.has(Flags::TRANSPORT);
+        let has_transport = connection.flags.contains(Flags::TRANSPORT);
         match done {
             Ok(count) => {
                 let total = connection.tail.len() + send.len;
                 assert!((1..=total).contains(&count), "the kernel sent {count} of {total} bytes");
-                connection.flags.clear(Flags::KEEPS_UP);
+                connection.flags.remove(Flags::KEEPS_UP);
                 if count == total && total >= self.limits.send_bytes {
-                    connection.flags.set(Flags::KEEPS_UP);
+                    connection.flags.insert(Flags::KEEPS_UP);
                 }
                 // What the socket has not accepted may wait in the `Tail`. After many bytes, a timer has the
                 // socket's buffers measured and charged to the user.
@@ -287,12 +287,12 @@ impl<K: Kernel> Loop<K> {
                     self.advance(send, count, now);
                 }
             }
-            Err(Errno::Again) => connection.flags.clear(Flags::WRITABLE),
+            Err(Errno::Again) => connection.flags.remove(Flags::WRITABLE),
             // No edge will follow, so the socket stays writable, and `refresh` queues it again.
             Err(Errno::Interrupted) => self.shard.stats().add(Stat::Interrupted, 1),
             // No edge will follow, so a timer is set.
             Err(Errno::OutOfBuffers) => {
-                connection.flags.clear(Flags::WRITABLE);
+                connection.flags.remove(Flags::WRITABLE);
                 connection.set_retry_at(Some(now + self.limits.send_retry));
                 debug!(
                     shard = self.shard.id().0,
@@ -309,8 +309,8 @@ impl<K: Kernel> Loop<K> {
                 | Errno::OutOfDescriptors
                 | Errno::Other(_)),
             ) => {
-                connection.flags.clear(Flags::WRITABLE);
-                connection.flags.set(Flags::BROKEN);
+                connection.flags.remove(Flags::WRITABLE);
+                connection.flags.insert(Flags::BROKEN);
                 self.due.push_back(slot);
                 debug!(
                     shard = self.shard.id().0,

@@ -48,12 +48,12 @@ impl<K: Kernel> Loop<K> {
         if let Some(connection) = self.connections.at_mut(slot) {
             connection.tail.extend(answers);
             if decoded.handshake.is_some() {
-                connection.flags.clear(Flags::HANDSHAKING);
+                connection.flags.remove(Flags::HANDSHAKING);
             }
         }
         // Any client can send such a header, so it only counts if the connection is from a trusted proxy.
         if let Some(client) = decoded.forwarded_for
-            && self.connections.flags(slot).has(Flags::FORWARDED)
+            && self.connections.flags(slot).contains(Flags::FORWARDED)
         {
             self.shard.set_address(self.connections.id(slot), client.into());
         }
@@ -181,7 +181,7 @@ impl<K: Kernel> Loop<K> {
     /// `count`.
     pub(super) fn advance_encoded(&mut self, send: &StagedSend, count: usize) {
         let Some(connection) = self.connections.at_mut(send.slot) else { return };
-        debug_assert!(connection.flags.has(Flags::TRANSPORT));
+        debug_assert!(connection.flags.contains(Flags::TRANSPORT));
         let mut taken = connection.tail.advance(count);
         if taken < send.len {
             for part in send.parts(&self.staged_bytes, &self.staged_splices, &self.shard) {

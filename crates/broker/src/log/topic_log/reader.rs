@@ -35,7 +35,7 @@ pub struct ReaderCursor {
 pub enum NextSent {
     /// All messages up to this position are lost.
     Lost(Position),
-    /// The log has no further message up to this position, see [`TopicLog::passed`].
+    /// The log has no further message up to this position, see `TopicLog::passed`.
     Progress(Position),
     /// The message with this index.
     Message(u64),
