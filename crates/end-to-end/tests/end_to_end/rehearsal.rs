@@ -1,5 +1,5 @@
 //! Comparison of rehearsals with real processes. Both get the same settings, clients and event, and the same
-//! code measures their histories. It prints the table of `docs/operations/rehearsal.md`.
+//! code measures their histories. It prints a table of both.
 //!
 //! Only losses and the need for an operator decide the result. Pauses that differ are marked, because they
 //! depend on the machine.
