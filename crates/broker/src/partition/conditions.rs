@@ -101,7 +101,8 @@ impl Partitions<'_> {
 
     /// Compares the tag that a publish expects with the latest value of its topic, which may be in the tail.
     /// Succeeds if the tag matches or the value already has the same body. Otherwise it fails with
-    /// `ValueChanged`, or with `Offline` if the mismatch depends on an uncommitted entry.
+    /// `ValueChanged`, or with `Offline` if the mismatch depends on an uncommitted entry, or on one that only
+    /// another replica may have.
     fn compare_with_value(
         &mut self,
         id: PartitionId,
@@ -147,6 +148,10 @@ impl Partitions<'_> {
             Ok(Effect::KeepsValue)
         } else if may_write || has_same_body {
             Ok(Effect::MayChangeValue)
+        } else if !replication.is_ready() && expected_tag != NO_VALUE {
+            // A replica may have an earlier attempt of this very write in its tail, and commit it as the next
+            // leader. After `ValueChanged`, its writer would never release that value.
+            Err(ErrorCode::Offline)
         } else if is_committed || (expected_tag == NO_VALUE && record.has_committed_value) {
             // In the second case, the topic has a value whether or not the uncommitted entry is lost.
             Err(ErrorCode::ValueChanged)

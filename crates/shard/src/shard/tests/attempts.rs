@@ -2,7 +2,9 @@
 
 use super::*;
 use multibeam_broker::commands::command::{Predecessor, PublishRefusal, PublishRequest, Stored};
+use multibeam_model::entry::condition;
 use multibeam_wire::{Outcome, ProducerId};
+use std::num::NonZeroU64;
 
 const A: u64 = 1;
 const B: u64 = 2;
@@ -126,6 +128,25 @@ fn attempt_of_an_earlier_generation_is_not_stored_again() {
     // One of this generation is found, if it was stored.
     publish(&mut nodes, A, PublishRequest { retry_of: Some(Generation(2)), ..request(2) });
     assert_eq!(history(&mut nodes, A), ["2"]);
+}
+
+/// B may have an earlier attempt of a conditional write, which it would commit if it became the leader.
+#[test]
+fn failed_condition_is_not_final_before_the_replicas_have_accepted_the_leader() {
+    let mut nodes = unlinked(&[A, B], 1);
+    let write = |number| {
+        let mut request = request(number);
+        request.properties.is_last_value = true;
+        request.properties.headers = condition(NonZeroU64::new(7));
+        request
+    };
+    nodes.held = Some((B, A));
+    connect(&mut nodes, 2);
+    publish(&mut nodes, A, write(1));
+    nodes.release();
+    publish(&mut nodes, A, write(2));
+    let codes: Vec<_> = results(&nodes, A).into_iter().map(|result| result.unwrap_err().code).collect();
+    assert_eq!(codes, [ErrorCode::Offline, ErrorCode::ValueChanged]);
 }
 
 /// A node welcomes clients before it has joined its cluster, with generation 0.
