@@ -472,7 +472,7 @@ const CONTROL_MODULES: [&str; 28] = [
     "lease",
     "drain",
     "balance",
-    "standing",
+    "rollback_check",
     "fences",
     "queries",
     "logs",
