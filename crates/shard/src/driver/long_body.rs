@@ -26,8 +26,8 @@ const ESCAPED_STEP: usize = SHORT_BYTES_MAX;
 
 const _: () = assert!(ESCAPED_STEP.is_multiple_of(3));
 
-/// The memory for the escaped pieces of a shard.
-const PIECES_BYTES_MAX: usize = 3 << 20;
+/// The memory for the escaped pieces of a shard. It holds a body of 1 MiB in Base64.
+const PIECES_BYTES_MAX: usize = 3 << 19;
 
 /// The memory of a remembered piece apart from its bytes.
 const ENTRY_BYTES: usize = 256;
