@@ -66,7 +66,6 @@ fn summary(peer: &mut Peer, node: &mut Node) -> Vec<String> {
     peer.receive(node).into_iter().filter_map(shorten).collect()
 }
 
-// region: start-positions
 #[test]
 fn subscription_starts_new_last_or_after_cursor() {
     let mut node = node(8);
@@ -82,7 +81,6 @@ fn subscription_starts_new_last_or_after_cursor() {
     fill(&mut node, &mut publisher, "a", 4, 1);
     assert_eq!(summary(&mut subscriber, &mut node), ["d 3:4"; 3]);
 }
-// endregion
 
 #[test]
 fn slow_subscriber_gets_one_gap_and_the_retained_messages() {
